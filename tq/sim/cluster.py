@@ -202,7 +202,10 @@ class SimCluster(EventLoop):
                 self._serve(host)
 
     def _serve(self, host: Host) -> None:
-        """Run the work that is due on one host, and then check the host against Raft's safety rules."""
+        """Run the work that is due on one host, and then check the host against Raft's safety rules.
+
+        A simulated power loss or an error that the test expects ends the host's process instead.
+        """
         try:
             host.serve()
         except PowerLoss:

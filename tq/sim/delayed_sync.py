@@ -24,11 +24,13 @@ class DelayedSync:
         self._sync_count = 0
 
     def start(self, job: Job) -> None:
+        """Store ``job`` without running it. Raises InternalError if the previous sync is still in progress."""
         if self.in_flight:
             raise InternalError("a sync is in flight")
         self._job = job
 
     def run(self) -> None:
+        """Run the stored job, if there is one, keep its outcome for ``take``, and notify the owner through ``wake``."""
         if self._job is None:
             return
         failure: OSError | None = None
@@ -42,6 +44,7 @@ class DelayedSync:
             self.wake()
 
     def take(self) -> SyncResult | None:
+        """Return the outcome of the finished sync and forget it, or return None if no sync has finished."""
         done, self._result = self._result, None
         return done
 
@@ -55,4 +58,5 @@ class DelayedSync:
         return SyncStatistics("late", self._sync_count, 0.0, 0.0, 0.0)
 
     def close(self) -> None:
+        """Run any job that is still stored, as a real sync thread would before it exits."""
         self.run()

@@ -78,6 +78,7 @@ class _Inode:
                 size = end
 
     def apply_power_loss(self, random: Random) -> None:
+        """Keep a random part of the unsynced changes and discard the rest."""
         surviving = self.unsynced[: random.below(len(self.unsynced) + 1)]
         before = bytes(self.durable)
         for offset, data in surviving[:-1]:
@@ -143,6 +144,7 @@ class _Directory:
         self.unsynced: list[list[tuple[str, _Node | None]]] = []
 
     def change(self, *change: tuple[str, _Node | None]) -> None:
+        """Atomically apply (name, node) changes to the visible entries, and queue them for a sync."""
         self.unsynced.append(list(change))
         _apply_name_changes(self.live, self.unsynced[-1])
 
@@ -152,6 +154,7 @@ class _Directory:
         self.unsynced.clear()
 
     def apply_power_loss(self, random: Random) -> None:
+        """Keep a random part of the unsynced changes in this directory and everything below it."""
         if random.below(2):
             surviving = self.unsynced[: random.below(len(self.unsynced) + 1)]
         else:
@@ -183,6 +186,7 @@ class SimFile:
         self.path = path
         self._disk = disk
         self._inode = inode
+        # The disk's generation increases when the simulated process ends, which invalidates this handle.
         self._generation = disk.generation
         self._open = True
 
@@ -197,6 +201,7 @@ class SimFile:
         """Write ``data`` at ``offset``. If the disk fills up, write the part that fits and raise ENOSPC."""
         self._check()
         growth_bytes = max(0, offset + len(data) - max(offset, len(self._inode.live)))
+        # ``take_bytes`` allocates as much of the growth as the free space allows, and returns that amount.
         missing_bytes = growth_bytes - self._disk.take_bytes(growth_bytes)
         self._inode.write(offset, bytes(data[: len(data) - missing_bytes]))
         self._disk.step()
@@ -204,26 +209,32 @@ class SimFile:
             raise OSError(errno.ENOSPC, "no space left on device", self.path)
 
     def read(self, offset: int, count: int) -> bytes:
+        """Return up to ``count`` bytes of the live content, which includes unsynced writes."""
         self._check()
         self._disk.check_power()
         return bytes(self._inode.live[offset : offset + count])
 
     def size(self) -> int:
+        """Return the size of the live content, which includes unsynced writes."""
         self._check()
         self._disk.check_power()
         return len(self._inode.live)
 
     def truncate(self, size: int) -> None:
+        """Resize the file and adjust the disk's free space."""
         self._check()
         self._disk.check_power()
+        # Shrinking the file frees space. If the file grows, the amount is negative and uses space.
         self._disk.give_bytes(len(self._inode.live) - size)
         self._inode.truncate(size)
         self._disk.step()
 
     def sync(self) -> None:
+        """Make the file's writes durable, unless a test has injected a power loss, a failed sync or a skipped sync."""
         self._check()
         self._disk.step()
         if self._disk.should_fail_sync():
+            # As on Linux, the data of a failed sync stays readable but is never written.
             self._inode.drop_dirty_pages()
             raise OSError(errno.EIO, "input/output error", self.path)
         if not self._disk.should_skip_sync():
@@ -257,6 +268,7 @@ class SimDisk:
     # ---- the Disk interface ----
 
     def open(self, path: str, *, create: bool = False) -> SimFile:
+        """Open a file, and raise the same errors as a real file system. With ``create``, it must not exist yet."""
         self.check_power()
         parent, name = self._parent(path)
         node = parent.live.get(name)
@@ -289,6 +301,7 @@ class SimDisk:
             return False
 
     def make_directory(self, path: str) -> None:
+        """Create a directory unless it exists."""
         self.check_power()
         parent, name = self._parent(path)
         node = parent.live.get(name)
@@ -330,6 +343,7 @@ class SimDisk:
         self.step()
 
     def remove(self, path: str) -> None:
+        """Remove a file or an empty directory."""
         self.check_power()
         parent, name = self._parent(path)
         node = parent.live.get(name)
@@ -342,6 +356,7 @@ class SimDisk:
         self.step()
 
     def sync_directory(self, path: str = "") -> None:
+        """Make the directory's entries durable, unless a test has injected a fault."""
         self.check_power()
         node = self._find(path)
         if node is None:
@@ -378,6 +393,7 @@ class SimDisk:
         """Simulate a power loss and reboot. ``random`` decides which unsynced changes are kept, torn or lost."""
         self.crash()
         self._root.apply_power_loss(random)
+        # Restore the power, and cancel any power loss or sync failure that is still scheduled.
         self._is_powered_off = False
         self._power_loss_step = None
         self._syncs_until_failure = None
@@ -433,6 +449,7 @@ class SimDisk:
     # ---- used by the handles ----------------------------------------------------------------------
 
     def check_power(self) -> None:
+        """Raise ``PowerLoss`` if the simulated power has failed and has not been restored."""
         if self._is_powered_off:
             raise PowerLoss
 
@@ -456,6 +473,7 @@ class SimDisk:
         return True
 
     def should_skip_sync(self) -> bool:
+        """Return whether a test has asked for this sync to report success without doing anything."""
         return self._should_skip_sync is not None and self._should_skip_sync()
 
     def take_bytes(self, count: int) -> int:

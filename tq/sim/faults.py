@@ -65,6 +65,7 @@ class FaultInjector:
     """
 
     def __init__(self, cluster: SimCluster, random: SeededRandom) -> None:
+        """Randomize the cluster's timing and message faults, and build the (weight, name, method) table of faults."""
         self.cluster = cluster
         self.random = random
         self.counts: Counter[str] = Counter()
@@ -137,6 +138,7 @@ class FaultInjector:
         return False
 
     def _stop(self, host: Host) -> bool:
+        """Shut the host's broker down gracefully. Return False if it has no running, unpaused broker."""
         if host.broker is None or host.is_paused:
             return False
         try:
@@ -155,6 +157,7 @@ class FaultInjector:
             host.lose_power()
 
     def _start(self, _host: Host) -> bool:
+        """Restart a random host that is down, and return whether one started. It may lose power again soon."""
         down = [host for host in self.cluster.hosts.values() if not host.is_up]
         if not down:
             return False
@@ -165,6 +168,7 @@ class FaultInjector:
         return self.cluster.start(host.name)
 
     def _pause(self, host: Host) -> bool:
+        """Freeze the host's process as SIGSTOP does. Return False if it has no process."""
         host.is_paused = host.is_up
         return host.is_up
 
@@ -183,6 +187,7 @@ class FaultInjector:
         self.cluster.network.cut(host.name, self._choose(list(self.cluster.hosts)))
 
     def _cut_pair(self, host: Host) -> None:
+        """Block traffic in both directions between the host and one random host."""
         self.cluster.network.isolate(host.name, [self._choose(list(self.cluster.hosts))])
 
     def _heal(self, _host: Host) -> None:
@@ -197,6 +202,7 @@ class FaultInjector:
     # ---- leadership, clocks and storage ----
 
     def _transfer(self, _host: Host) -> bool:
+        """Ask an unpaused leader to transfer its leadership, and return whether a transfer started."""
         for host in self.cluster.live():
             if host.node is not None and host.node.is_leader and not host.is_paused:
                 try:

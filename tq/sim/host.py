@@ -328,7 +328,7 @@ class Host:
         self._arrivals.append(arrival)
 
     def next_ms(self) -> int:
-        """Return the simulation time at which this host next has work."""
+        """Return the simulation time at which this host next has input, a timer or a disk sync to handle."""
         if self._arrivals or self._is_woken:
             return self._simulation_ms()
         for client in self.clients:
@@ -403,7 +403,10 @@ class Host:
                 client.serve()
 
     def _run_main_loop(self, now_ms: int) -> None:
-        """Run iterations of the Raft node's main loop until it is idle, and schedule the next one."""
+        """Run iterations of the Raft node's main loop until it is idle, and schedule the next one.
+
+        The number of iterations is limited, because a node that always has work would otherwise stop simulated time.
+        """
         assert self._main_loop is not None
         assert self.node is not None
         for _ in range(ITERATIONS_PER_SERVE_MAX):
@@ -460,6 +463,7 @@ class Host:
             self._wake()
 
     def _on_change(self, peer: str, is_reachable: bool) -> None:
+        """Notify the broker of a peer's reachability. A node without a cluster requests to join instead."""
         if self.broker is not None:
             self.broker.on_peer(peer, is_reachable)
         elif is_reachable:

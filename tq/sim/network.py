@@ -80,6 +80,7 @@ class SimNetwork:
     # ---- socket operations ----
 
     def connect(self, now_ms: int, caller: str, listener: str) -> SimConnection:
+        """Start a connection from host ``caller`` to host ``listener`` by sending the equivalent of a SYN."""
         self._connection_count += 1
         connection = SimConnection(
             caller,
@@ -131,8 +132,10 @@ class SimNetwork:
         self, now_ms: int, connection: SimConnection, receiver: str, kind: SegmentKind, data: bytes
     ) -> list[Arrival]:
         """Handle a segment as the receiver's kernel would, and return it if the kernel passes it on to the process."""
+        # A host without power does not respond at all.
         if receiver not in self.powered:
             return []
+        # A connection attempt is refused unless a process is listening.
         if kind is SegmentKind.SYN:
             if receiver not in self.listening:
                 connection.closed.add(receiver)

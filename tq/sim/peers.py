@@ -56,6 +56,7 @@ class SimPeers:
         )
         # Reconnect when this node's identity changes, so that the peers receive the new one.
         identity.on_change = self.table.reconnect_outbound
+        # Returns whether this node has a peer's current address. If not, connection attempts fail.
         self._has_address_of = has_address_of
         self._clock = clock
         self._network = network
@@ -67,6 +68,7 @@ class SimPeers:
         self._to_close: list[SimConnection] = []
 
     def arrived(self, arrival: Arrival) -> None:
+        """Handle a TCP segment: a new inbound connection, an accepted outbound one, a close or reset, or data."""
         connection, kind = arrival.connection, arrival.kind
         # The data has left the simulated socket buffer, which lets the sender write more.
         connection.unread[self.name] -= len(arrival.data)
@@ -133,6 +135,7 @@ class SimPeers:
 
     def _is_outbound(self, connection: SimConnection) -> bool:
         """Return whether ``connection`` is this node's current outbound connection to its peer."""
+        # `listener` is the node that accepts the connection. `_outbound` maps each peer to (connection, deadline).
         return self._outbound.get(connection.listener, (None, 0))[0] is connection
 
     def _request_close(self, peer: str) -> None:

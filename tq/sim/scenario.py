@@ -311,6 +311,7 @@ class Scenario:
         settings = host.broker.replica.applier.machine.settings  # type: ignore[union-attr]
         checkers: list[LogChecker] = [self.named_limits, self.manifests, self.batches, self.hooks, self.values]
         return [
+            # ``drained`` tells the checker that the run has ended, so every task must have finished.
             *check(history, drained=True),
             *check_accounts(
                 self.workload.accounts, self.accounts, upgrade_index=find_upgrade(entries, SIGNAL_START_FORMAT)

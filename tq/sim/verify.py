@@ -69,6 +69,7 @@ class Tally:
     failure: Failure | None = None
 
     def add(self, scenario: Scenario) -> None:
+        """Add a finished run's counts of tasks, responses, events, leaders, installed snapshots, time and faults."""
         self.tasks += len(scenario.workload.ids)
         self.answers += sum(actor.reply_count for actor in scenario.actors)
         self.events += scenario.listener.events
@@ -83,6 +84,7 @@ class Tally:
         return repeat_command(self.first_seed, self.runs, self.nodes)
 
     def describe_faults(self) -> str:
+        """Return the number of faults of each kind as human-readable text, most frequent first."""
         return ", ".join(f"{count} {FAULT_LABELS.get(kind, kind)}" for kind, count in self.faults.most_common())
 
     def as_document(self) -> dict[str, Any]:
@@ -108,6 +110,7 @@ class Tally:
 
 
 def repeat_command(seed: int, runs: int, nodes: int) -> str:
+    """Return the command that reproduces the given runs."""
     return f"tq verify --seed {seed} --runs {runs} --nodes {nodes}"
 
 

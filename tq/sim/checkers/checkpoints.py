@@ -22,6 +22,7 @@ Position = tuple[int, int]
 
 
 def check_checkpoints(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    """Yield a violation whenever a worker was leased a task together with the wrong checkpoint."""
     if not history.checkpoint_writes:
         return
     by_task: dict[str, list[CheckpointWrite]] = {}

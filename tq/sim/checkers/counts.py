@@ -31,6 +31,7 @@ CLOCK_SLACK_MS = 20  # Allowed skew between the writers' clock and log time
 
 
 def check_counts(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    """Check attempt counts, delays, dependencies and deduplication."""
     for task_id, task in tasks.items():
         yield from _check_attempt_counts(task_id, task)
         yield from _check_delay(task_id, task)
@@ -49,6 +50,7 @@ def _check_attempt_counts(id: str, task: TaskHistory) -> Iterator[Violation]:
     The attempt number and the crash count both restart when an attempt stores a step that is marked as progress, so
     only the outcomes from that attempt onwards are counted.
     """
+    # ``final`` is the task as it was read from the broker at the end of the run.
     final = task.final
     if final is None:
         return
@@ -90,6 +92,8 @@ def _check_history_row(id: str, report: Report, rows: dict[int, str]) -> Iterato
     ``rows`` maps each attempt's fencing token to its stored outcome.
     """
     stored_outcome = rows.get(report.fence)
+    # A reported outcome can be stored in several ways. For example, a failure is stored as "cancelled" if a
+    # cancellation was pending.
     if stored_outcome not in HISTORY_OUTCOMES.get(report.outcome, ()):
         yield Violation(
             "count",
@@ -119,6 +123,7 @@ def _check_dependencies(id: str, task: TaskHistory, tasks: dict[str, TaskHistory
 
     A completed task never changes state, so the parents' final states are sufficient to decide this.
     """
+    # ``submit.after`` lists each parent task with the outcome that it must have. A task with grants has run.
     dependencies = [edge for submit in task.submits if submit.answer == "created" for edge in submit.after]
     parent_finals = {
         parent: final
@@ -203,6 +208,7 @@ def _check_idempotency_keys(history: History) -> Iterator[Violation]:
             by_key[submit.key].append(submit)
     for key, submits in by_key.items():
         accepted = [submit for submit in submits if submit.answer in ACCEPTED]
+        # For a duplicate, ``holder`` is the ID of the existing task that the broker returned.
         task_ids = {submit.holder or submit.id for submit in accepted}
         if len(task_ids) > 1:
             yield Violation("duplicate", "", f"idempotency key {key!r} refers to several tasks: {sorted(task_ids)}")

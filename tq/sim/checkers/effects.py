@@ -38,6 +38,7 @@ class DeterminismChecker:
         broker.replica.events.on_applied = on_applied  # type: ignore[method-assign]
 
     def _check_entry(self, process_name: str, broker: Broker, applied: ApplyResult) -> None:
+        """Compare an entry's result with that of the first node to apply it, and periodically the whole state too."""
         index = applied.index
         self.last_index = max(self.last_index, index)
         result_hash = hashlib.sha256(repr(applied).encode()).digest()

@@ -1,5 +1,7 @@
 """Checks the requests and responses that clients and workers recorded (a history) against tq's guarantees.
 
+``history_records.py`` defines the records. A *grant* is a lease on a task, and a *fence* is its fencing token.
+
 The checker does not use the broker's internals. It relies on two orderings only:
 
 - **Real time**: a request that received its response before another request was sent happened first.
@@ -92,6 +94,7 @@ def highest_fence(history: History) -> int:
 
 
 def _check_lost_or_invented(id: str, task: TaskHistory, drained: bool) -> Iterator[Violation]:
+    """Check that no task was lost or invented. With ``drained``, an unfinished task counts as lost too."""
     accepted = [submit for submit in task.submits if submit.is_accepted]
     if not task.submits and (task.final is not None or task.grants):
         yield Violation("invented", id, "the task exists, but no client submitted it")
@@ -315,6 +318,7 @@ def _check_stale(id: str, task: TaskHistory) -> Iterator[Violation]:
 
 
 def _check_order(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    """Check that the tasks of each queue and type were granted in priority order, and then in FIFO order."""
     groups: defaultdict[tuple[str, str], list[tuple[Submit, int, bool]]] = defaultdict(list)
     for task in tasks.values():
         fences = task.fences()

@@ -315,6 +315,10 @@ def parse(files: Iterable[Iterable[str]]) -> History:
 
 
 def _parse_file(history: History, lines: Iterable[str]) -> None:
+    """Add the lines of one client or worker to ``history``. Raises ``BadHistory`` for an invalid line.
+
+    The process may have been killed while writing, so the last line may be incomplete.
+    """
     open_calls: dict[tuple[str, int], dict[str, Any]] = {}
     torn_line: str | None = None
     for line in lines:
@@ -421,7 +425,11 @@ def _add_call(history: History, call: dict[str, Any], response: dict[str, Any] |
 def _parse_submits(
     call: dict[str, Any], response: dict[str, Any] | None, end: int | None, index: int | None
 ) -> list[Submit]:
-    """Return a record for each task in a recorded submit request. ``end`` and ``index`` come from its response."""
+    """Return a record for each task in a recorded submit request. ``end`` and ``index`` come from its response.
+
+    A task's row may end with a dictionary of optional fields. Its answer is either an outcome, or a pair of an outcome
+    and the ID of the existing task that caused it, as for a duplicate.
+    """
     submits = []
     for row, answer in zip(call["tasks"], _item_responses(response, len(call["tasks"])), strict=True):
         # ``is_order_exempt`` excludes the task from the check of the order in which tasks start.
@@ -435,7 +443,11 @@ def _parse_submits(
 def _parse_grants(
     call: dict[str, Any], response: dict[str, Any] | None, end: int | None, index: int | None
 ) -> list[Grant]:
-    """Return a record for each task that a worker received in response to a recorded claim request."""
+    """Return a record for each task that a worker received in response to a recorded claim request.
+
+    A row may omit its last three fields: the checkpoint, and whether the task came with inputs and with earlier steps.
+    A recorded checkpoint is wrapped in a tuple, to distinguish "no checkpoint" from "not recorded".
+    """
     grants = []
     for id, fence, attempt, crashes, *optional in [] if response is None else response.get("grants", []):
         checkpoint = (optional[0],) if optional else None

@@ -1,6 +1,6 @@
 """Checks that a task receives exactly the results of the tasks that it declared as inputs, in order.
 
-This is the ``taken`` rule.
+This is the ``taken`` rule. ``history_records.py`` defines the records, such as grants, and their fields.
 
 A completed task never changes. A result that a worker received must therefore match that task's final state, even if a
 leader or a worker failed in between.

@@ -71,6 +71,7 @@ class KeyLimitChecker:
 
     def check_entry(self, applied: ApplyResult, get_spec: Callable[[bytes], Spec]) -> None:
         """Check one entry's events, unless the entry was already checked. Raises ``InvariantViolation``."""
+        # Every node applies the same entry, but the entry must be counted only once.
         if applied.index <= self._last_checked_index:
             return
         self._last_checked_index = applied.index
@@ -85,6 +86,7 @@ class KeyLimitChecker:
 
     def _start(self, spec: Spec, now_ms: int) -> None:
         location = f"entry {self._last_checked_index}: task {spec.id.hex()}"
+        # The number of running tasks with one concurrency key must not exceed the key's limit.
         if spec.concurrency_key is not None:
             key, limit = spec.concurrency_key
             running = self._running.setdefault((spec.queue, key), set())
@@ -94,6 +96,7 @@ class KeyLimitChecker:
                 raise InvariantViolation(
                     f"{location} is one of {len(running)} running with concurrency key {key!r}, whose limit is {limit}"
                 )
+        # Tasks with one order key run one after another, so the previous task must have finished.
         if spec.order_key is not None:
             holder = self._order_key_holders.setdefault((spec.queue, spec.order_key), spec.id)
             self.seen["turns"] += 1
@@ -122,6 +125,7 @@ class KeyLimitChecker:
         Its concurrency slot is always freed, but its order key only when the task has finished. An attempt that the
         worker gave back (released) does not count against the rate limit.
         """
+        # ``concurrency_key`` and ``rate_key`` are (key, limit) pairs.
         if spec.concurrency_key is not None:
             self._running[spec.queue, spec.concurrency_key[0]].discard(spec.id)
         if (
@@ -131,6 +135,7 @@ class KeyLimitChecker:
         ):
             del self._order_key_holders[spec.queue, spec.order_key]
         if kind is EventKind.RELEASED and spec.rate_key is not None:
+            # Each start is a (time, task ID) pair. Remove the latest start of this task.
             starts = self._starts[spec.queue, spec.rate_key[0]]
             last = next((position for position in reversed(range(len(starts))) if starts[position][1] == spec.id), None)
             if last is not None:

@@ -24,6 +24,7 @@ Span = tuple[int, float, PauseChange]
 
 
 def check_paused(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    """Yield a violation for each task lease (grant) that was made while its queue was certainly paused."""
     if not any(setting.paused for setting in history.settings):
         return
     spans = _find_paused_spans(history)

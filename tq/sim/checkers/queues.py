@@ -44,9 +44,9 @@ class QueueChecker:
         self._last_checked_index = 0
         self._paused: dict[str, str] = {}  # Queue name -> who paused it
         self._max_lengths: dict[str, int] = {}
-        self._queued_tasks: dict[bytes, str] = {}
+        self._queued_tasks: dict[bytes, str] = {}  # The queue of each queued task.
         self._queued_counts: Counter[str] = Counter()  # By queue
-        self._concurrency: dict[str, int] = {}
+        self._concurrency: dict[str, int] = {}  # The concurrency limit of each queue that has one.
         self._running_tasks: dict[bytes, str] = {}  # The queue of each running task.
         self._running_counts: Counter[str] = Counter()  # By queue
 
@@ -105,6 +105,7 @@ class QueueChecker:
         if kind is EventKind.STARTED:
             self._on_start(location, id, queue)
         has_lease_ended = kind in LEASE_END_EVENTS and self._running_tasks.pop(id, None) is not None
+        # Subtracts 1 if the task has stopped running.
         self._running_counts[queue] -= has_lease_ended
         # A running task that starts waiting has been suspended. Unlike other waiting tasks, it does not count towards
         # the queue's maximum length.

@@ -23,7 +23,11 @@ class LogMatchingChecker:
         self._terms: dict[str, dict[int, int]] = {}  # Node -> index -> term, for checked entries
 
     def check_log(self, node_id: str, journal: Journal) -> None:
-        """Check the entries in a node's journal that are new or were replaced. Raises ``InvariantViolation``."""
+        """Check the entries in a node's journal that are new or were replaced since the last call.
+
+        Raises ``InvariantViolation`` if another node's entry with the same index and term has another payload or
+        preceding term.
+        """
         terms = self._terms.setdefault(node_id, {})
         index = journal.last_index
         if terms.get(index) == journal.last_term:

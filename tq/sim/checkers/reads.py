@@ -14,6 +14,7 @@ from tq.sim.checkers.tasks import FINISHED, TaskHistory, Violation
 
 
 def check_reads(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    """Yield a violation for each stale or inconsistent read."""
     yield from _check_monotonic_reads(history)
     yield from _check_linearizable_reads(history)
     for key, task in tasks.items():
@@ -39,6 +40,7 @@ def _check_read(read: Read, task: TaskHistory) -> Iterator[Violation]:
                 f"the task was not found at index {read.index}, but was accepted at index {accepted[0].index}",
             )
         return
+    # Each lease of the task (a grant) raises its fencing token (`fence`). A later read must not show a lower token.
     for grant in task.grants:
         if grant.index is not None and grant.index <= read.index and read.fence < grant.fence:
             yield Violation(
@@ -141,6 +143,7 @@ def _check_linearizable_reads(history: History) -> Iterator[Violation]:
     Reads that returned "not found" are ignored, because that response contains no index. The index recorded for them is
     only the highest one that the reading client had seen.
     """
+    # Both collections hold (time, log index) pairs.
     responses = [(seen.end, seen.index) for seen in history.seen]
     linearizable_reads = {(read.start, read.index) for read in history.reads if read.linear and read.state is not None}
     for index, highest in _find_stale_requests(responses, linearizable_reads):

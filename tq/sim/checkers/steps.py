@@ -21,6 +21,7 @@ from tq.store.txn import ReadTxn
 
 
 def check_steps(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    """Yield a violation for each lease (grant) with the wrong steps, and each step stored by an old attempt."""
     if not history.step_writes:
         return
     received_rows = {(received.id, received.fence): received.rows for received in history.steps_received}
@@ -30,6 +31,7 @@ def check_steps(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Vio
     for id, task in tasks.items():
         writes = by_task[id]
         for grant in task.grants:
+            # `has_steps` is whether the lease came with a step history, or None if the simulation did not record that.
             rows = received_rows.get((id, grant.fence)) if grant.has_steps else ()
             # Compare only if it is known which steps this attempt received.
             if grant.has_steps is not None and rows is not None:

@@ -19,6 +19,7 @@ _UNKNOWN_TASK = TaskHistory()
 
 
 def check_compensations(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    """Yield a violation for each task whose compensations are missing, unexpected or out of order."""
     for id, task in tasks.items():
         final = task.final
         # The compensation's task ID for each step record that the broker acknowledged, by record number.
@@ -29,8 +30,10 @@ def check_compensations(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
         # A compensation was submitted if the task exists at the end, was leased to a worker, or may have been purged.
         started = [undo for undo in last_first if undo.final is not None or undo.grants or undo.may_have_had("purge")]
         must_compensate = final.state == "cancelled" or final.reason in IMMEDIATE_REASONS
+        # A task that succeeded must not be compensated.
         if final.state == "completed" and started:
             yield Violation("undone", id, "the task completed, but its steps were compensated")
+        # Compensation is all or nothing. It is required after a cancellation, a permanent failure or a missed deadline.
         elif final.state != "completed" and len(started) != len(undos) and (started or must_compensate):
             yield Violation(
                 "undone",

@@ -47,7 +47,11 @@ class Actor:
     # ---- the connection ----------------------------------------------------------------------------
 
     def step(self) -> None:
-        """Reconnect if necessary. Otherwise process the replies, and then call ``act`` if the connection is ready."""
+        """Reconnect if necessary. Otherwise process the replies, and then call ``act`` if the connection is ready.
+
+        A client that was made to stop reading resumes when that fault ends. The client disconnects if a request has
+        timed out, if an error asked for another node, or if the connection has broken.
+        """
         client = self.client
         if client is None:
             if self.workload.now_ms >= self._reconnect_ms:
@@ -65,7 +69,10 @@ class Actor:
             self.act()
 
     def process_replies(self) -> None:
-        """Pass each received reply to its handler, and each push message to ``on_push``."""
+        """Pass each received reply to its handler, and each push message to ``on_push``.
+
+        After an error that another node might not return, such as NOT_LEADER, the client sometimes reconnects.
+        """
         assert self.client is not None
         for rid in [rid for rid in self._reply_handlers if rid in self.client.answers]:
             reply = self.client.answers[rid]
@@ -106,7 +113,7 @@ class Actor:
             case 2:
                 self.client.socket.room = 1 + self.random.below(300)  # The size of the receive buffer in bytes
             case _:
-                self.client.vanish()
+                self.client.vanish()  # Resets the connection
 
     @property
     def in_flight(self) -> int:
@@ -145,6 +152,7 @@ class Actor:
     # ---- implemented by subclasses ----
 
     def act(self) -> None:
+        """Perform the actor's next action."""
         raise NotImplementedError
 
     def on_disconnect(self) -> None:

@@ -30,6 +30,7 @@ class KeyAdmin(Actor):
         self._is_revoked = False
 
     def act(self) -> None:
+        """Create the next missing API key. Once all exist, revoke one, at the latest when the run is ending."""
         if self.in_flight:
             return
         missing = [name for name in self._keys if name not in self.workload.keys]
@@ -64,11 +65,15 @@ class RestrictedClient(Actor):
         self._submitted_count = 0
 
     def step(self) -> None:
+        """Run the actor, but only once its API key has been created."""
         if self.name in self.workload.keys:
             super().step()
 
     def act(self) -> None:
-        """At random, try to change a queue's settings or to submit a task."""
+        """At random, try to change a queue's settings or to submit a task, even if the key does not permit it.
+
+        A checker later verifies that no forbidden request reached the log.
+        """
         if self.workload.is_draining or self.in_flight > 2:
             return
         if self.chance(10):

@@ -25,6 +25,7 @@ class EventListener(Actor):
         self.events = 0  # The number of events received.
 
     def act(self) -> None:
+        """Subscribe to the events after the last one received, or maybe send a ping if already subscribed."""
         if not self._is_subscribed:
             self._is_subscribed = True
             # The fields are the task to watch (None for all tasks), and the ID of the event to resume after.
@@ -60,6 +61,7 @@ class EventListener(Actor):
             assert self._last_event_id is None or key > self._last_event_id, (
                 f"event {key} arrived out of order, after {self._last_event_id}"
             )
+            # Passing the previous event's ID makes the checker also verify that no event is missing in between.
             self.workload.event_log.check(row, self._last_event_id if self._expects_no_gap else None)
             self._last_event_id = key
             # Only the first event after a new subscription may follow a gap.

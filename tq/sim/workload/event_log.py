@@ -18,6 +18,7 @@ class EventLog:
         # The ID of the event that precedes each event.
         self._previous_ids: dict[tuple[int, int], tuple[int, int] | None] = {}
         self._last_id: tuple[int, int] | None = None  # The ID of the latest event.
+        # The state history of every task, against which task listings are checked.
         self.list_model = ListModel()
 
     def watch(self, broker: Broker) -> None:

@@ -60,8 +60,10 @@ class MembershipChanger(Actor):
     def act(self) -> None:
         """Occasionally choose a new target membership, and request one addition or removal towards the target.
 
-        New targets and deliberately reversed requests stop during the drain, so that the membership can converge.
+        New targets and deliberately reversed requests stop when the simulation is ending (``is_draining``), so that the
+        membership can converge.
         """
+        # `chance` takes a probability in percent.
         if not self.workload.is_draining and self.chance(4):
             self._choose_new_target()
         self._start_and_stop()

@@ -84,6 +84,7 @@ class PromiseCompleter(Actor):
         self._next_promise = 0  # At the end of the run, the position of the next promise to complete.
 
     def act(self) -> None:
+        """Occasionally complete a recent promise. When the run is winding down, complete all promises in order."""
         promises = self.workload.promises
         if self.in_flight > IN_FLIGHT_MAX:
             return
@@ -94,7 +95,7 @@ class PromiseCompleter(Actor):
             self._complete(promises[-1 - self.random.below(min(RECENT, len(promises)))])
 
     def _complete(self, promise: Spec, *, is_draining: bool = False) -> None:
-        """Complete a promise with a random success or failure. During the drain, it always succeeds.
+        """Complete a promise with a random outcome. At the end of the run (``is_draining``), it always succeeds.
 
         The request identifies the promise either by its ID or by its whole spec, to exercise both forms.
         """

@@ -35,6 +35,7 @@ class QueueOperator(Actor):
 
     @property
     def unconfirmed_count(self) -> int:
+        """The number of changes that await a reply or must be resent."""
         return len(self._awaiting_reply) + len(self._to_resend)
 
     def act(self) -> None:
@@ -63,6 +64,7 @@ class QueueOperator(Actor):
             self._change(self.random.bytes(16), QUEUES[self.random.below(2)], {name: limit})
 
     def on_disconnect(self) -> None:
+        """Mark the changes that received no response for resending."""
         self._to_resend += self._awaiting_reply
         self._awaiting_reply = []
 

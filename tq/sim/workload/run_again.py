@@ -30,6 +30,7 @@ class Rerunner(Actor):
         return 0 if self._pending is None else 1
 
     def act(self) -> None:
+        """Repeat an unconfirmed rerun, or else sometimes look up a recent task and rerun it if it has finished."""
         if self.in_flight:
             return
         if self._pending is not None:
@@ -63,7 +64,7 @@ class Rerunner(Actor):
             if isinstance(reply, m.RunAgainReply):
                 self.workload.recorder.answered(history_key, index=reply.index, answers=["created"])
                 self._pending = None
-            elif not from_wire(reply.error).retryable:
+            elif not from_wire(reply.error).retryable:  # The error is not retryable, so the request had no effect.
                 self.workload.recorder.answered(history_key, error=from_wire(reply.error).code)
                 self._pending = None
 

@@ -28,7 +28,10 @@ class ScheduleAdmin(Actor):
         return 0 if self._is_removed else 1
 
     def act(self) -> None:
-        """Send the next change. An unconfirmed request is repeated first, so that changes apply in order."""
+        """Create the schedule, occasionally declare it again, and remove it when the run is winding down.
+
+        An unconfirmed request is repeated first, so that changes apply in order.
+        """
         if self.in_flight:
             return
         if self._pending is not None:

@@ -64,6 +64,7 @@ class Recorder:
         self._write({"final": id.hex(), "body": body, **fields})
 
     def _tick(self) -> int:
+        """Return the next logical timestamp. It only orders the records and measures no real time."""
         self._logical_time += 1
         return self._logical_time
 
@@ -111,6 +112,7 @@ class AnyNode:
         return self._cluster.now_ms
 
     def open(self, random: SeededRandom) -> SimClient | None:
+        """Connect to a random node, or return None if that node does not accept client connections at the moment."""
         hosts = list(self._cluster.hosts.values())
         host = hosts[random.below(len(hosts))]
         return host.connect() if host.accepts else None

@@ -134,6 +134,7 @@ class StepGenerator:
         return undo
 
     def _send(self, session: bytes, step: Step) -> None:
+        """Ask the broker to store a step, and record the request and its response. One attempt in 16 pads its steps."""
         recorder, id = self._worker.workload.recorder, step.id
         undo = None if step.undo is None else step.undo.id.hex()
         fields = {

@@ -46,6 +46,7 @@ class Submitter(Actor):
 
     @property
     def unconfirmed_count(self) -> int:
+        """The number of submissions that await a reply or must be resent."""
         return len(self._awaiting_reply) + len(self._to_resend)
 
     def act(self) -> None:
@@ -81,6 +82,7 @@ class Submitter(Actor):
                 self._query()
 
     def on_disconnect(self) -> None:
+        """Mark most of the submissions that received no response for resending, and abandon the rest."""
         self._to_resend += [specs for specs in self._awaiting_reply if self.chance(80)]
         self._awaiting_reply = []
 
@@ -217,6 +219,7 @@ class Submitter(Actor):
             self._send_read(id, False, m.WaitTask, id, self.random.below(3_000), NO_PARTS, self.highest_index)
 
     def _send_read(self, id: bytes, is_linearizable: bool, kind: type[m.Message], *fields: Any) -> None:
+        """Send a read or wait request of type ``kind``, and record what it returned for the read checker."""
         min_index = self.highest_index
         history_key = self.workload.recorder.call(
             self.name, "read", id=id.hex(), min_index=min_index, linear=is_linearizable

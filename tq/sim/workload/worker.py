@@ -87,12 +87,13 @@ class Worker(Actor):
 
     @property
     def unconfirmed_count(self) -> int:
+        """The number of outcome reports that await a reply or must be resent."""
         return len(self._awaiting_reply) + len(self._to_resend)
 
     def act(self) -> None:
         """Send a heartbeat, report outcomes, store checkpoints and steps, and claim tasks.
 
-        Occasionally the worker abandons its session and leases, as a crashed worker would. During the drain, it
+        Occasionally the worker abandons its session and leases, as a crashed worker would. At the end of the run, it
         abandons only a session that does not accept all task types, because every task must finish.
         """
         if self._session is None:
@@ -114,6 +115,7 @@ class Worker(Actor):
             self._session, self._claim, self._is_claim_in_flight = None, None, False
 
     def on_disconnect(self) -> None:
+        """Mark most unanswered outcome reports for resending, and occasionally abandon the pending claim."""
         self._is_opening = self._is_claim_in_flight = False
         self._to_resend += [rows for rows in self._awaiting_reply if self.chance(80)]
         self._awaiting_reply = []
@@ -121,6 +123,7 @@ class Worker(Actor):
             self._claim = None  # The broker must recover any tasks that this claim was granted.
 
     def on_push(self, push: m.Message) -> None:
+        """Handle a message that the broker sent unprompted. Only requests to cancel running attempts matter."""
         if isinstance(push, m.CancelRunning):
             for _id, fence, _grace_ms in push.tasks:
                 self._cancel(fence)
@@ -128,6 +131,10 @@ class Worker(Actor):
     # ---- the session -------------------------------------------------------------------------------
 
     def _open_session(self) -> None:
+        """Register a new worker session, usually for all task types and otherwise for a random one.
+
+        When the run is winding down, it always accepts all types, so that every task can finish.
+        """
         if self._is_opening:
             return
         self._is_opening = True
@@ -324,6 +331,7 @@ class Worker(Actor):
         )
 
         def on_reply(reply: Any) -> None:
+            """An integer item means that the checkpoint was accepted, and any other that it was stale."""
             if isinstance(reply, m.CheckpointReply):
                 (item,) = reply.items
                 answer = ACCEPTED_ANSWERS[item] if isinstance(item, int) else "stale"
