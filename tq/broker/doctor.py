@@ -108,6 +108,7 @@ def _check_directory(config: Config, clock: Clock, *, is_deep: bool) -> Iterator
 
 
 def _check_open_file_limit(config: Config) -> Finding:
+    """Check that the hard limit on open files allows the configured number of client connections."""
     descriptors, configured = resource.getrlimit(resource.RLIMIT_NOFILE)[1], config.limits.connections_max
     if descriptors == resource.RLIM_INFINITY:
         return Finding("descriptors", "there is no open file limit")
@@ -130,6 +131,7 @@ def _check_open_file_limit(config: Config) -> Finding:
 
 
 def _check_certificates(config: Config, clock: Clock) -> Iterator[Finding]:
+    """Yield the warnings about TLS certificates or, if there are none, the time until the earliest expiry."""
     # The monitor only has to read the certificate files, so it gets no client listener and no peer network.
     certificates = CertificateMonitor(config, None, None, clock)
     if not certificates.expiry_times_s:
@@ -160,6 +162,7 @@ def _check_small_files(disk: RealDisk, config: Config) -> Iterator[Finding]:
 
 
 def _check_file_system(disk: RealDisk) -> Finding:
+    """Report the data directory's file system, as a problem if it can lose synced data."""
     if disk.durability_risk is not None:
         return Finding("file system", f"{disk.root} {disk.durability_risk}", is_problem=True)
     if disk.file_system == "overlay":

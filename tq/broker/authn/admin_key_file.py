@@ -18,6 +18,8 @@ from tq.util import user_files
 
 
 class AdminKeyFile:
+    """The file of administrator API keys (``auth.admin_key_file``), which is read again on every use."""
+
     def __init__(self, config: Config) -> None:
         """Validate the admin key file, and raise ConfigError if it is unusable.
 

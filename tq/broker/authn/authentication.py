@@ -64,6 +64,7 @@ REJECTION_LOG_INTERVAL_MS: Final = 1_000
 
 
 def no_admin_keys() -> Sequence[ApiKey]:
+    """Return no keys. This is the ``AdminKeys`` of a node without an admin key file."""
     return ()
 
 
@@ -116,7 +117,9 @@ class Authenticator:
     ) -> None:
         """Authenticate a new connection from the credential in its HELLO message, and then call ``on_success``.
 
-        A rejection that follows catching up with the leader is sent to the client instead of being raised.
+        The credential is an API key, a login token, a name with a password, or nothing. This node's copy of the keys
+        may be out of date, so it catches up with the leader before it rejects a credential that it does not recognize.
+        Such a late rejection is sent to the client instead of being raised.
 
         Raises:
             Unauthenticated: A required key is missing, or the key is malformed.
@@ -137,6 +140,7 @@ class Authenticator:
 
         def accept_client(principal: Principal, admin_key: ApiKey | None = None) -> None:
             self._register(requester, principal)
+            # Recorded so that the connection is closed when its token expires or its admin key is removed.
             if isinstance(key, Login) and not requester.is_closed:
                 self._logins[requester] = key
             if admin_key is not None and not requester.is_closed:
@@ -247,6 +251,7 @@ class Authenticator:
         )
 
     def close_expired_logins(self) -> None:
+        """Close the connections whose login token has expired."""
         for requester, login in list(self._logins.items()):
             if self._signer.has_expired(login):
                 requester.close_with_error(Unauthenticated(LOGIN_EXPIRED_MESSAGE))
@@ -306,6 +311,7 @@ class Authenticator:
         return (ADMIN_KEY_FILE_CLIENT, admin_keys[0]) if admin_keys else (None, None)
 
     def _matching_admin_keys(self, key: ApiKey | Login) -> list[ApiKey]:
+        """Return the keys in the admin key file that match this API key, or for which this login token was signed."""
         return [
             admin_key
             for admin_key in self._admin_keys()
@@ -321,7 +327,8 @@ class Authenticator:
     def authenticate_relayed(self, requester: Requester, relayed_id: PrincipalId) -> None:
         """Set the identity and rights of a client whose requests another node has authenticated and forwarded.
 
-        The key is looked up again here, so a client with an unknown, expired or revoked key gets no permissions.
+        ``relayed_id`` is an API key ID, or a constant for a client without a stored key. The key is looked up again
+        here, so a client with an unknown, expired or revoked key gets no permissions.
         """
         stored_key = self._keyring.keys.get(relayed_id)
         # The three constants stand for a client that used the admin key file, a client without a key in a cluster that
@@ -342,6 +349,8 @@ class Authenticator:
 
     def on_state_replaced(self) -> None:
         """Close the connections whose API key is no longer valid, after a snapshot has replaced this node's state."""
+        # The snapshot may have revoked any stored key. Clients without a key, or with a key from the admin key file,
+        # are unaffected.
         self.on_keys_changed([key_id for key_id in self._requesters if key_id not in {*KEYLESS_IDS, FILE_ADMIN_ID}])
 
     def recheck_admin_keys(self) -> None:
@@ -386,10 +395,12 @@ class Authenticator:
         requester.principal = principal
         key_id = principal_id(principal)
         if not requester.is_closed:
+            # Connections are listed by key, so that they can be closed when the key is revoked.
             self._requesters.setdefault(key_id, {})[requester] = None
             requester.on_close[self] = lambda: self._unregister(requester, key_id)
 
     def _unregister(self, requester: Requester, key_id: PrincipalId) -> None:
+        """Stop tracking a closed connection, and record the current time as the last use of its API key."""
         connections = self._requesters[key_id]
         del connections[requester]
         if not connections:
@@ -423,6 +434,7 @@ class Authenticator:
         }
 
     def merge_last_used(self, peer_last_used: dict[str, int]) -> None:
+        """Update the time at which each API key was last used with another node's times, keeping the later one."""
         for key_id, used_ms in peer_last_used.items():
             self._last_used_ms[key_id] = max(used_ms, self._last_used_ms.get(key_id, 0))
 
@@ -440,6 +452,11 @@ def _cannot_validate_error(key: str, error: TqError) -> BrokerUnavailable:
 
 
 def principal_id(principal: Principal) -> PrincipalId:
+    """Return the ID by which this node tells other nodes who an authenticated client (a principal) is.
+
+    That is normally the ID of the client's API key. A client that used the admin key file or no key at all has no key
+    in the cluster's state, so a constant identifies its kind instead.
+    """
     if principal is ADMIN_KEY_FILE_CLIENT:
         return FILE_ADMIN_ID
     if principal is KEYLESS_LOCAL_CLIENT:
@@ -448,7 +465,10 @@ def principal_id(principal: Principal) -> PrincipalId:
 
 
 def is_exempt(config: Config, requester: Requester) -> bool:
-    """Return whether this client may connect without an API key, because it runs on the broker's own machine."""
+    """Return whether this client may connect without an API key, because it runs on the broker's own machine.
+
+    The setting ``auth.required = "elsewhere"`` means that only clients on other machines need a key.
+    """
     return config.auth.required == "elsewhere" and requester.is_local
 
 
@@ -472,6 +492,7 @@ def parse_credential(auth: list[Any] | None) -> ApiKey | PasswordKey | Login | N
 
 
 def is_admin_key(key: ApiKey | PasswordKey | Login, admin_keys: Sequence[ApiKey]) -> bool:
+    """Return whether ``key`` is one of the keys in the admin key file."""
     # Unlike ``any``, the list compares every key, so the time taken does not reveal which one matched.
     return isinstance(key, ApiKey) and True in [key.matches_hash(admin_key.hash) for admin_key in admin_keys]
 

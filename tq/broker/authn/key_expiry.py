@@ -29,6 +29,7 @@ class KeyExpiryMonitor:
         self._logged_warnings: tuple[str, ...] = ()
 
     def run_once(self) -> None:
+        """Once per ``CHECK_INTERVAL_MS``, recheck admin keys and logins, and log any new warnings."""
         now_ms = self._clock.monotonic_ms()
         if now_ms < self._next_check_ms:
             return

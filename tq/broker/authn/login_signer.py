@@ -25,7 +25,8 @@ class LoginSigner:
     def sign(self, key_id: str, secret_hash: bytes) -> Login:
         """Create a temporary login token for a client that has authenticated with the API key ``key_id``.
 
-        The signature covers ``secret_hash``, so the token becomes invalid once the API key no longer has that secret.
+        The token is signed with the cluster's secret, so that every node can verify it. The signature covers
+        ``secret_hash``, the hash of the API key's own secret, so the token becomes invalid once the key loses it.
         """
         # A single node has no cluster secret, so it generates one. Its tokens become invalid when the process exits.
         self._secrets = self._secrets or (self._random.bytes(RANDOM_SECRET_BYTES),)
@@ -33,7 +34,10 @@ class LoginSigner:
         return logins.new(self._cluster_id, key_id, expires_ms, self._secrets[0], secret_hash)
 
     def is_valid(self, login: Login, secret_hash: bytes) -> bool:
-        """Return whether a login token has not expired and was signed with one of the cluster's secrets."""
+        """Return whether a login token has not expired and was signed with one of the cluster's secrets.
+
+        ``secret_hash`` is the hash of the secret of the API key that the token stands for.
+        """
         # Unlike ``any``, the list checks every secret, so the time taken does not reveal which one matched.
         return not self.has_expired(login) and True in [
             login.is_signed_with(secret, secret_hash) for secret in self._secrets

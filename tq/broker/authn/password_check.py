@@ -57,6 +57,7 @@ class PasswordChecker:
 
     def check(self, secret: str, secret_hash: bytes, done: ResultCallback) -> None:
         """Check a password against its hash. Call ``done`` once, immediately or from a later ``tick``."""
+        # The real check is slow, so ``_verified`` caches each correct password as a fast salted hash (a fingerprint).
         self._salt = self._salt or self._random.bytes(32)
         if hmac.compare_digest(self._verified.get(secret_hash, b""), self._fingerprint(secret)):
             done(True)
@@ -75,6 +76,7 @@ class PasswordChecker:
             if self._was_correct:
                 self._verified[secret_hash] = self._fingerprint(secret)
             else:
+                # Pause after a wrong password, so that password guessing gets at most a tenth of a CPU.
                 self._paused_until_ms = now_ms + FAILURE_DELAY_FACTOR * (now_ms - started_ms)
             done(self._was_correct)
         while self._pending and now_ms - self._pending[0].since_ms >= QUEUE_TIMEOUT_MS:

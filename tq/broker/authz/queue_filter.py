@@ -227,7 +227,12 @@ def redact_outcomes(txn: ReadTxn, requester: Requester, outcomes: Items) -> Item
 
 
 def _redact_outcome(txn: ReadTxn, requester: Requester, item: Sequence[Any]) -> Sequence[Any]:
-    """Rewrite an outcome that refers to other tasks: FOLLOW delegates to one, and WAIT and LIMITED can await some."""
+    """Rewrite one outcome that a worker reported, so that tasks outside its API key's queues appear not to exist.
+
+    Two outcomes can refer to other tasks. FOLLOW delegates the task's result to another task, and becomes a permanent
+    failure if that task is hidden. WAIT suspends the task until other tasks finish, and each hidden ID in it is
+    replaced with an ID that no task has.
+    """
     id, fence, outcome, body = item
     if outcome == FOLLOW:
         target_id = FollowBody(*body).delegate_id

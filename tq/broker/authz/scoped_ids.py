@@ -54,8 +54,9 @@ def find_conflicting_specs(
 ) -> dict[int, TqError]:
     """Return errors, by position, for the submitted tasks whose ID or unique key belongs to a hidden task.
 
-    Removing the hidden task from the response is not enough. The state machine treats the submitted task as its
-    duplicate, so dependents in the same request would depend on the hidden task and receive its result.
+    A task is hidden if it is in a queue that the caller's API key may not see. Removing it from the response is not
+    enough. The state machine treats the submitted task as a duplicate of the hidden one, so its dependents in the same
+    request would depend on the hidden task and receive its result.
     """
     return {
         position: name_conflict()
@@ -116,7 +117,9 @@ def make_submit_filter(txn: ReadTxn, requester: Requester, specs: Sequence[bytes
         elif (tombstone := tombstones.find(txn, id)) is not None and tombstone.queues is not None:
             is_hidden = not is_tombstone_visible(txn, requester, id)
         elif outcome == SubmitOutcome.DUPLICATE and tombstone is not None:
-            # The purged task's queue is unknown, so only a matching content hash reveals its state and ID.
+            # The submission duplicates a purged task whose queue is not known, so "duplicate" is reported in any case.
+            # The state and ID are included only if the purged task's content hash matches a task in this request,
+            # because that proves that the purged task was in one of the caller's queues.
             return item if tombstone.content in content_hashes() else [outcome, None, None, None]
         else:
             is_hidden = True

@@ -74,7 +74,8 @@ def check_text(value: Any) -> None:
 def _scan_spec(raw: bytes) -> TqError | None:
     """Return an error if an encoded task contains a secret outside its payload.
 
-    A malformed task that seems to contain a secret yields its parsing error.
+    The payload belongs to the user, so it is cut out before the search. A malformed task that seems to contain a secret
+    yields its parsing error.
     """
     if not _SECRET_CANDIDATE.search(raw):
         return None
@@ -91,6 +92,11 @@ def _scan_spec(raw: bytes) -> TqError | None:
 
 @cache
 def _text_fields(type_: int) -> tuple[str, ...]:
+    """Return the names of a request's fields that can contain text, and must therefore be scanned for secrets.
+
+    A worker's self-description (``WORKER_INFO_FIELD``) is left out, because secrets in it are masked instead of
+    rejected.
+    """
     message_class = MESSAGES[type_]
     if type_ not in REQUEST_TYPES or message_class in EXEMPT_MESSAGES:
         return ()

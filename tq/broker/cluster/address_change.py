@@ -54,7 +54,12 @@ class AddressAnnouncer:
         self._saved_address = UNKNOWN_ADDRESS if own_entry is None else self._load_saved_address()
 
     def announce_to(self, peer: str) -> None:
-        """Send this node's addresses to a reachable peer, if the peer might have outdated ones."""
+        """Send this node's addresses to a reachable peer, if the peer might have outdated ones.
+
+        There are two such cases. This node's addresses may have changed without being in the Raft log yet. Or they are
+        in the log, and a lagging peer may lack that entry. In all other cases, peers take the addresses from their own
+        configuration.
+        """
         if self._is_own_change_unlogged or self._is_in_log:
             peer_and_client_address = cbor.loads(self._encoded_own_address)
             message = notices.encode(Notice.ADDRESS, {"listens": peer_and_client_address})
@@ -100,10 +105,11 @@ class AddressAnnouncer:
         return self._encoded_own_address != self._saved_address and not self._is_in_log
 
     def _load_saved_address(self) -> bytes:
-        """Return the address that is saved in the data directory, and create the file if it is missing.
+        """Return this node's address as saved in its data directory, which shows whether the address has changed since.
 
-        A member lacks the file only if an older version created its directory, so it saves its current address. A new
-        node saves ``UNKNOWN_ADDRESS``, which differs from every real address.
+        If the file is missing, it is created. A node that was already a member lacks the file only because an older
+        version created its directory, so it saves its current address. A new node may be replacing one on another
+        machine, so it must announce its address. It saves ``UNKNOWN_ADDRESS``, which differs from every real address.
         """
         disk, is_new = self._context.disk, not self._context.node.membership.voters
         try:

@@ -58,6 +58,7 @@ class HeldRequests:
         if len(self._held) >= HELD_MAX or self._bytes + size > HELD_BYTES_MAX:
             raise self._no_leader_error()
         self._bytes += size
+        # If ``release`` is dispatching this request again, it keeps its original deadline.
         deadline_ms = (
             self._clock.monotonic_ms() + HOLD_MS
             if self._redispatch_deadline_ms is None
@@ -75,6 +76,7 @@ class HeldRequests:
         self._redispatch_deadline_ms = None
 
     def reject_expired(self) -> None:
+        """Reject the requests whose deadline has passed."""
         now_ms = self._clock.monotonic_ms()
         while self._held and self._held[0].deadline_ms <= now_ms:
             request = self._held.popleft()

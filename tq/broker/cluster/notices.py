@@ -29,6 +29,7 @@ _PREFIXES: Final = {kind: cbor.dumps([STATUS_RESPONSE, kind.value, None])[:-1] f
 
 
 def encode(kind: Notice, fields: dict[str, Any]) -> bytes:
+    """Encode a notice as a status response whose query ID is the notice's kind, so that older versions ignore it."""
     return cbor.dumps([STATUS_RESPONSE, kind.value, fields])
 
 

@@ -68,9 +68,11 @@ class StatusFanout:
         self._queries: dict[int, PendingQuery] = {}
 
     def request_status(self, done: ReportsCallback) -> None:
+        """Request the status of all other nodes."""
         self._broadcast([STATUS_REQUEST], self._peer_ids, done)
 
     def request_history(self, query: Any, peers: Sequence[str], done: ReportsCallback) -> None:
+        """Request the recent statistics of ``peers``."""
         self._broadcast([HISTORY_REQUEST, query], peers, done)
 
     def _broadcast(self, fields: list[Any], peers: Sequence[str], done: ReportsCallback) -> None:

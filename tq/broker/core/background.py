@@ -44,6 +44,7 @@ class ThreadRunner:
         self._future = self._pool.submit(job)
 
     def poll(self) -> bool:
+        """Return True once when the job has finished. If the job raised an exception, raise it instead."""
         if self._future is None or not self._future.done():
             return False
         future, self._future = self._future, None
@@ -72,6 +73,7 @@ class InlineRunner:
         self._job = job
 
     def poll(self) -> bool:
+        """Run the job that ``start`` stored, and return whether there was one."""
         if self._job is None:
             return False
         job, self._job = self._job, None

@@ -132,6 +132,7 @@ class ChunkedReplies:
         self._wake()
 
     def __len__(self) -> int:
+        """Return the number of unfinished responses."""
         return len(self._jobs)
 
     def _send_when_possible(
@@ -139,7 +140,7 @@ class ChunkedReplies:
     ) -> Iterator[object]:
         """Send a message. If it is large, first wait until clients have read enough of the earlier large responses.
 
-        ``built`` is the result of an earlier call of ``build``, if there was one.
+        ``build`` returns the message and its size in bytes. ``built`` is its earlier result, if there is one.
         """
         built = built or build()
         if built[1] > LARGE_BYTES and not self._unread_replies.has_capacity():
@@ -157,7 +158,10 @@ class ChunkedReplies:
             yield from range(size // LARGE_BYTES)  # Yield once per MiB, to account for the time that it took.
 
     def _start(self, requester: Requester | None, chunks: Iterator[object]) -> bool:
-        """Run a new job's first chunks if the budget allows. If it is then unfinished, queue it and return True."""
+        """Run a new job's first chunks if the budget allows. If it is then unfinished, queue it and return True.
+
+        The budget covers one turn. A job that finishes costs 1 unit, and each full chunk ``SHORT_REPLIES_PER_TURN``.
+        """
         if self._immediate_work < IMMEDIATE_BUDGET and not _is_backlogged(requester):
             for _ in range(IMMEDIATE_CHUNKS):
                 has_more = _advance(chunks)
@@ -194,6 +198,8 @@ class UnreadReplies:
         total, now_ms = 0, self._clock.monotonic_ms()
         for requester, (unread_bytes, _since_ms) in list(self._readers.items()):
             total += requester.unsent_bytes
+            # A client with little unread output no longer needs to be tracked. For any other client, a changed amount
+            # counts as progress.
             if requester.unsent_bytes <= LARGE_BYTES:
                 del self._readers[requester]
             elif requester.unsent_bytes != unread_bytes:

@@ -93,6 +93,7 @@ class Connection:
         self.has_buffered_requests = False
         # The clock that limits how long this connection's requests are handled in a row.
         self.now_s: Callable[[], float] = _zero_clock
+        # Callbacks, keyed so that their owners can remove them.
         self.on_close: dict[object, Callable[[], object]] = {}
         self.on_write_blocked: Callable[[Connection], None] | None = None
         self.before_close: Callable[[], object] | None = None  # Called just before the socket is closed.
@@ -120,6 +121,7 @@ class Connection:
     # ---- output ------------------------------------------------------------------------------------
 
     def send(self, message: Message) -> bool:
+        """Queue a message for the next ``flush``. Return False if the connection is closed."""
         if self.is_closed:
             return False
         if self.unsent_bytes > limits.CONNECTION_OUT_BYTES_MAX:
@@ -137,9 +139,11 @@ class Connection:
         return True
 
     def accept_hello(self, reply: HelloReply) -> None:
+        """Admit the client and send the reply to its HELLO. Raise Backpressure if the connection limit is reached."""
         if self.is_closed:
             return  # The client disconnected while its key was being checked.
         if self.admit is not None:
+            # The server sets this callback to enforce its connection limit.
             self.admit()
         if self.is_crowded:  # Leave the remaining connections to clients that cannot use another node.
             reply = attrs.evolve(reply, features=[feature for feature in reply.features if feature != LEADER])
@@ -161,6 +165,8 @@ class Connection:
 
         The body is assembled by hand from three encoded parts: the start of the array with the subscription's ID, the
         events, and ``_NOT_LAST``, the flag which says that the subscription continues.
+
+        Large ``events`` are queued as a separate buffer, so that all subscribers share one copy.
         """
         # ``LEAVING`` means that the connection is being shut down gracefully, during which events are still delivered.
         if self.protocol.state in (State.OPEN, State.LEAVING) and not self.is_closed:
@@ -195,7 +201,12 @@ class Connection:
     def send_grants(
         self, rid: int, index: int, session: bytes, grants: list[Any], waits_ms: list[int] | None = None
     ) -> None:
-        """Reply to a worker's claim with the tasks that were leased to it (``grants``)."""
+        """Reply to a worker's claim with the tasks that were leased to it (``grants``).
+
+        The leases are tracked until the reply is written, so that they can be released if the connection closes first.
+
+        ``waits_ms`` tells how long each task had been ready, if the worker asked for that.
+        """
         is_queued = self.send(ClaimReply(rid, index, grants, waits_ms))
         if grants and is_queued:
             # The reply is last in the buffer, so it is fully written when ``_sent_bytes`` reaches this total.
@@ -227,6 +238,7 @@ class Connection:
             if sent < len(data):
                 self._unsent.appendleft(memoryview(data)[sent:])  # A view avoids copying the rest on every try.
                 break
+        # Task assignments that were written completely no longer need to be released if the connection closes.
         while self._unsent_grants and self._unsent_grants[0][0] <= self._sent_bytes:
             self._unsent_grants.popleft()
         if self.unsent_bytes > limits.CONNECTION_OUT_BYTES_MAX:
@@ -252,7 +264,11 @@ class Connection:
     # ---- closing -----------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Close the socket, discard unsent output, release its grants, and run the close callbacks. Idempotent."""
+        """Close the socket, discard unsent output, and run the close callbacks. Idempotent.
+
+        The unsent output may include replies that lease tasks to a worker (``grants``). The worker will never receive
+        those tasks, so they are released for other workers.
+        """
         if self.is_closed:
             return
         self.is_closed = True

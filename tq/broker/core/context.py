@@ -25,6 +25,7 @@ class NodeContext:
 
     Attributes:
         cluster_id: The ID of this node's cluster (``raft/membership/bootstrap.py``).
+        send: Queues a message for another node.
         new_background: Creates a runner for work that would block the event loop.
         id: This node's ID.
         peer_ids: The IDs of the other members. This is a live view that follows membership changes.

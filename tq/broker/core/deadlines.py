@@ -36,6 +36,7 @@ class Deadlines:
         self._sequence = 0  # Makes timers with equal due times run in the order of their creation.
 
     def call_later(self, wait_ms: int, callback: Callable[[], None]) -> Deadline:
+        """Schedule ``callback`` to run after ``wait_ms``."""
         deadline = Deadline(self._clock.monotonic_ms() + wait_ms, callback)
         self._sequence += 1
         heapq.heappush(self._heap, (deadline.at_ms, self._sequence, deadline))
@@ -47,6 +48,7 @@ class Deadlines:
         return deadline
 
     def run_due(self) -> None:
+        """Run the callbacks that are due."""
         now_ms = self._clock.monotonic_ms()
         while self._heap:
             at_ms, _sequence, earliest = self._heap[0]

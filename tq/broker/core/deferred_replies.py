@@ -25,7 +25,10 @@ class ResultCallback(Protocol):
 
 
 def make_responder(requester: Requester, rid: int, build_reply: ReplyBuilder) -> ResultCallback:
-    """Return a callback that responds to request ``rid`` with its result. A TqError is sent as an error."""
+    """Return a callback that responds to request ``rid`` with its result. A TqError is sent as an error.
+
+    The callback also takes the index of the log entry that produced the result, or 0 if there is none.
+    """
 
     def respond(result: object, index: int = 0) -> None:
         if isinstance(result, TqError):

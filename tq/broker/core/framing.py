@@ -59,6 +59,7 @@ def handle_buffered_requests(broker: RequestHandler, connection: Connection) -> 
         if isinstance(event, RejectedRequest):
             connection.send_error(event.rid, event.error)
             continue
+        # At the connection limit, the broker evicts connections that have sent nothing but HELLO and PING.
         if not connection.has_sent_request:
             connection.has_sent_request = event.__class__ not in KEEPALIVE_MESSAGES
         broker.handle_request(connection, event)

@@ -11,6 +11,8 @@ BOUNDS_S: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5,
 
 
 class Histogram:
+    """A histogram of durations in seconds, with the fixed buckets in ``BOUNDS_S``."""
+
     def __init__(self) -> None:
         self._counts = [0] * (len(BOUNDS_S) + 1)
         self._sum_s = 0.0

@@ -35,6 +35,7 @@ class FailureHandlers:
         self._replica.chunked_replies.reply(requester, message.rid, self._build_reply(requester, message))
 
     def _build_reply(self, requester: Requester, message: m.Failures) -> Iterator[None]:
+        """Send the failures in the visible queues. The search is expensive, so it yields and its result is cached."""
         if self._cached_search is None or self._is_outdated(self._cached_search):
             # Reuse what the previous search read about each task, so that unchanged tasks are not read again.
             known_failures = {} if self._cached_search is None else self._cached_search.next_cache

@@ -82,7 +82,10 @@ class HistoryHandlers:
         return self._statistics.timeseries.history_of(time_span, queue) | self._durations(time_span, [queue], {name})
 
     def _local_history_for(self, time_span: int, visible: QueueScope) -> NodeHistory:
-        """Return this node's chart data for the last ``HOUR`` or ``DAY``, summed over the visible queues."""
+        """Return this node's chart data for the last ``HOUR`` or ``DAY``, summed over the visible queues.
+
+        ``lately`` holds each of those queues' counts for the last minute.
+        """
         self._statistics.advance_time()
         last_minute = {name: counts for name, counts in self._last_minute_counts().items() if name in visible}
         # The time series uses queue numbers instead of names. Its last-minute counts list every queue that it tracks.

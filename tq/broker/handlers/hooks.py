@@ -62,6 +62,7 @@ class HookHandlers:
         self._auditor.propose(requester, command, operations=1, size=ITEM_BYTES + text_bytes(queues), done=done)
 
     def _list(self, requester: Requester, rid: int) -> Iterator[None]:
+        """Send all visible hooks. This yields after each type, so that a long list does not block other clients."""
         views: list[HookView] = []
         for type_ in sorted(self._replica.machine.hooks.by_type):
             views += self._visible(requester, type_)

@@ -75,7 +75,11 @@ class KeyValueHandlers:
 
     @handles(m.ReadNotes)
     def read(self, requester: Requester, message: m.ReadNotes) -> None:
-        """Reply with the values of some keys. With ``wait_ms``, the read may first wait for a write to one of them."""
+        """Handle a client's request for the values of some keys.
+
+        The request is served once this node has applied the log up to ``min_index``, so that the values are recent
+        enough. If it has a ``wait_ms``, it is a long poll that may also wait for a write to one of the keys.
+        """
         check_range("keys", len(message.keys), 1, limits.BATCH_TASKS_MAX)
         self._replica.when_applied(
             requester, message.rid, message.min_index, lambda: self._reply_or_wait(requester, message)
@@ -151,7 +155,8 @@ class KeyValueHandlers:
 
     def _wake(self, waiter: KeyWaiter) -> None:
         self._remove_waiter(waiter)
-        # This read was already accepted under the limit on waiting reads.
+        # A new read is rejected if too many large responses are being sent. This read skips that check, because it was
+        # already accepted under the limit on waiting reads.
         self._reply(waiter.requester, waiter.message, skip_limit=True)
 
     def _remove_waiter(self, waiter: KeyWaiter) -> None:
@@ -167,6 +172,7 @@ class KeyValueHandlers:
                 del self._waiters_by_key[key]
 
     def _reply(self, requester: Requester, message: m.ReadNotes, *, skip_limit: bool = False) -> None:
+        """Send the values in chunks. With ``skip_limit``, do so even if too many large responses are in progress."""
         self._replica.chunked_replies.reply(
             requester, message.rid, self._read_values(requester, message), skip_limit=skip_limit
         )

@@ -122,6 +122,7 @@ class SingleSubmissions:
         return True
 
     def flush(self) -> None:
+        """Propose the collected requests."""
         if not self._requests:
             return
         requests, self._requests = self._requests, []

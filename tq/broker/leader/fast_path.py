@@ -28,6 +28,7 @@ class FastPath:
             self._wake()
 
     def run_batch(self, handle_requests: Callable[[], None]) -> None:
+        """Call ``handle_requests``, and then propose the commands that it has queued."""
         self._is_reading, self._has_queued_command = True, False
         try:
             handle_requests()

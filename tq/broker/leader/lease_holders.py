@@ -39,6 +39,7 @@ class LeaseHolders:
             requester.on_close[session] = lambda: self._on_connection_closed(session, requester)
 
     def on_session_ended(self, session: bytes) -> None:
+        """Forget the connection of a worker session that has ended, and cancel the callback for when it closes."""
         requester = self._connections.pop(session, None)
         if requester is not None:
             requester.on_close.pop(session, None)
@@ -59,7 +60,11 @@ class LeaseHolders:
                 requester.send(m.Recall(session))
 
     def release(self, session: bytes, held: list[tuple[bytes, int]], outcome: int = RELEASE) -> None:
-        """Release the ``(id, fence)`` leases of tasks that never started. If that cannot be proposed, they expire."""
+        """Return tasks that were leased but never started to their queues, without counting an attempt or a crash.
+
+        ``held`` lists each task's ID and fencing token. If this node cannot propose the release, because it is not the
+        active leader or is overloaded, the leases expire instead.
+        """
         if not held or not self._router.is_serving:
             return
         try:

@@ -79,7 +79,7 @@ class MembershipManager:
         # Adding a member that has lost its disk and reconnected with an empty data directory replaces its old one.
         replaced = [name for name in to_add if self._find_empty_directory(name) is not None]
         for name in replaced:
-            # Passing None instead of an incarnation only validates the replacement.
+            # Passing None instead of an incarnation (a data directory's ID) only validates the replacement.
             self._node_replacement.replace(name, None, _ignore_result)
             self._repair.check_source(name)
         for name in to_add:
@@ -151,6 +151,7 @@ class MembershipManager:
         record = node.membership.records.get(name)
         index = node.membership.list_index  # A repeated request waits for the entry of the earlier one.
         if record is not None and record.state is not MemberState.LEAVING:
+            # Every node must run a version that supports membership changes.
             self._check_format()
             self._check_quorum_without(name)
             node.membership.plan([], [name], node.is_unavailable)  # Raises if the removal is not possible.
@@ -159,7 +160,11 @@ class MembershipManager:
         self._node_replacement.wait_for_removal(index, done)
 
     def tick(self) -> None:
-        """Expire old requests to join the cluster, and add each requesting node that needs no operator's approval."""
+        """Expire old requests to join the cluster, and add each requesting node that needs no operator's approval.
+
+        A node is left alone if an earlier ``add`` is still waiting for the admission of its data directory
+        (incarnation).
+        """
         self.join_requests.run_once()
         for request in self.join_requests.requests:
             if request.is_automatic and not self._node_replacement.is_pending(request.entry.id, request.incarnation):

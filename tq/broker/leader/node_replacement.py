@@ -101,6 +101,7 @@ class NodeReplacement:
         self.run_once()
 
     def check_capacity(self) -> None:
+        """Raise Backpressure if too many membership requests are already waiting to be committed."""
         if len(self._waiting) + len(self._removals) >= WAITING_MAX:
             raise Backpressure(
                 f"{WAITING_MAX} membership changes are already pending, which is the limit. Try again later",
@@ -136,6 +137,7 @@ class NodeReplacement:
             done(NotLeader("this node is no longer the leader. Try again", retry_after=0.1))
 
     def check_is_leader(self) -> None:
+        """Raise NotLeader unless this node is the leader."""
         if not self._node.is_leader:
             raise NotLeader("this node is not the leader", retry_after=0.1)
 
@@ -175,12 +177,14 @@ class NodeReplacement:
 
 
 def parse_node_id(value: object) -> str:
+    """Return ``value`` as a node ID. Raise InvalidRequest if it is not a string."""
     if not isinstance(value, str):
         raise InvalidRequest.of("node", value, "must be a node ID")
     return value
 
 
 def parse_node_ids(field: str, value: object) -> list[str]:
+    """Return ``value`` as a list of distinct node IDs. Raise InvalidRequest if it is not a list of strings."""
     if not isinstance(value, list) or not all(isinstance(name, str) for name in value):
         raise InvalidRequest.of(field, value, "must be a list of node IDs")
     return list(dict.fromkeys(value))

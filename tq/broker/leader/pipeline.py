@@ -88,6 +88,7 @@ class Pipeline:
         return entry
 
     def clear(self) -> list[ProposedEntry]:
+        """Remove and return all entries."""
         entries = list(self.entries)
         self.entries.clear()
         self.operations = self.size = 0

@@ -32,7 +32,11 @@ MERGEABLE_FORMAT: Final = 1
 
 
 def merge_submissions(commands: list[tuple[Command, Done]]) -> list[tuple[Command, Done]]:
-    """Merge adjacent small submissions. Each command is paired with the callback for its result."""
+    """Merge adjacent small submissions into one command, which is cheaper to apply. Keep the order of all commands.
+
+    Each command is paired with the callback for its result. A merged command's callback passes each original callback
+    the results of its own tasks.
+    """
     if len(commands) == 1 or [command.__class__ for command, _done in commands].count(Submit) < 2:
         return commands
     merged: list[tuple[Command, Done]] = []
@@ -63,6 +67,10 @@ def merge_submissions(commands: list[tuple[Command, Done]]) -> list[tuple[Comman
 
 
 def _can_merge(command: Submit) -> bool:
+    """Return whether a submission may be merged with others: it is small, not atomic, and uses the oldest log format.
+
+    A submission that needs a newer format can have dependencies between its tasks, which are validated per request.
+    """
     return not command.atomic and len(command.specs) <= SMALL_TASKS_MAX and command.format == MERGEABLE_FORMAT
 
 

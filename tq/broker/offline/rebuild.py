@@ -55,10 +55,13 @@ def begin(
 ) -> tuple[bytes, str | None]:
     """Write a new identity and move the old files aside, so that the node can join a cluster again.
 
+    The files move to a ``lost-N`` subdirectory. Calling this again after an interruption completes the work.
+
     With a ``cluster_id``, a broker can start on the directory and waits to be added to that cluster. ``incarnation``
     defaults to a random one. Raises OSError if the disk fails.
 
-    Return the directory's new ID (incarnation), and the subdirectory with the old files, or None if there were none.
+    Returns:
+        The directory's new ID (incarnation), and the subdirectory with the old files, or None if there were none.
     """
     record = bootstrap.read_identity(disk)
     # A joining node's identity that was never admitted means that an earlier call has already written it.
@@ -89,7 +92,7 @@ def begin(
 
 
 def resume(disk: Disk, random: Random) -> None:
-    """Finish an interrupted reset. Raises StorageFailed if the disk fails.
+    """Finish moving the old files aside after an interrupted reset. Raises StorageFailed if the disk fails.
 
     A reset writes the identity before it moves the files, so a waiting node that still has data was interrupted.
     """

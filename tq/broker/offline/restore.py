@@ -96,7 +96,8 @@ def begin(disk: Disk, random: Random, node_id: str) -> None:
 def check_not_restored(disk: Disk) -> None:
     """Raise ConfigError if the directory holds a completed restore whose cluster has not formed yet."""
     record = bootstrap.read_identity(disk)
-    # ``is_restored`` stays set until the new cluster forms.
+    # The directory's identity record has ``is_restored`` from the start of a restore until the new cluster forms. Its
+    # ``admitted_index`` is set only when the restore finishes, so it tells a completed restore from an interrupted one.
     if record is not None and record.is_restored and record.admitted_index:
         raise ConfigError(
             "the data directory was already restored, and a restore never overwrites data. Nothing was changed. "
@@ -124,6 +125,7 @@ def restore(
     header = read_header(stream)
 
     def fill(store: LmdbStore) -> tuple[BackupHeader, list[str]]:
+        """Copy the backup's data into a staging file (``intake``), and then make that file the store's state."""
         intake = store.intake()
         for data in read_state(stream, header):
             intake.write(data)
@@ -303,12 +305,17 @@ def _data_files(disk: Disk) -> list[str]:
 
 
 def _try_prepare_new_cluster(store: Store, wall_ms: int, *, with_keys: bool) -> int:
-    """Close all worker sessions and delete the old cluster's ID. Raises StoreFull if the store must grow first."""
+    """Turn a restored state into that of a new cluster, and return the log index at which it is checkpointed.
+
+    This closes all worker sessions and deletes the old cluster's ID. Without ``with_keys``, it also deletes the API
+    keys. Raises StoreFull if the store must grow first.
+    """
     txn = store.txn
     if not with_keys:
         Keyring(txn).delete_all(txn)
     sessions = sorted(load_sessions(txn))
-    # No log grows by an entry per microsecond, so the Unix time in microseconds is above all of the old indexes.
+    # Fencing tokens derive from log indexes, so the new log must start above every index of the old cluster. No log
+    # grows by an entry per microsecond, so the Unix time in microseconds is high enough.
     last_index = max(store.checkpointed_index + len(sessions) + 1, wall_ms * 1000)
     machine = StateMachine(txn)
     # Each session is closed by its own entry. These entries take the indexes just below ``last_index``.

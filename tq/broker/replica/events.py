@@ -81,7 +81,11 @@ class EntryEvents:
         return rows
 
     def rows_by_task(self, task_ids: Set[bytes | None]) -> dict[bytes, list[Row]]:
-        """Return the entry's events for these tasks, by task ID."""
+        """Return the entry's events for these tasks, by task ID.
+
+        An event's ordinal is its position among the entry's events. Consecutive events that differ only in their task
+        and fencing token are stored together as a run.
+        """
         rows_by_id: dict[bytes, list[Row]] = {}
         first_ordinal = 0
         for run in self.events.runs:
@@ -116,6 +120,7 @@ def _fences(run: EventRun) -> Any:
 
 
 def encode_frames(rows: list[Row]) -> list[bytes]:
+    """Encode rows as frames of at most ``FRAME_EVENTS_MAX`` events."""
     return [cbor.dumps(rows[start : start + FRAME_EVENTS_MAX]) for start in range(0, len(rows), FRAME_EVENTS_MAX)]
 
 
@@ -209,7 +214,11 @@ class EventStream:
         return self._count_by_client.get(requester, 0)
 
     def replay(self, requester: Requester, rid: int, after: list[int]) -> None:
-        """Send a subscriber that has reconnected the buffered events that it missed."""
+        """Send a subscriber that has reconnected the buffered events that it missed.
+
+        ``requester`` and the request ID ``rid`` identify the subscription. ``after`` is the last event that the client
+        has, as ``[log index, position among that entry's events]``.
+        """
         key = (requester, rid)
         subscription = self._subscriptions[key]
         task_id = subscription.id
@@ -225,6 +234,7 @@ class EventStream:
         subscription.after = max(after, self._current_position)
 
     def unsubscribe(self, requester: Requester, rid: int) -> None:
+        """Remove the subscription that a client opened with request ID ``rid`` from all indexes, if it still exists."""
         key = (requester, rid)
         requester.on_close.pop(key, None)
         subscription = self._subscriptions.pop(key, None)
@@ -269,10 +279,15 @@ class EventStream:
 
     @property
     def _current_position(self) -> Row:
+        """The position after all events that were applied so far, as ``[log index, position within that entry]``."""
         return [self._index, ORDINAL_MAX]
 
     def _send_all(self) -> Iterator[None]:
-        """Send the events of each unsent log entry, first to the subscribers that follow all tasks."""
+        """Send the events of each unsent log entry to the subscribers, yielding regularly so that other work can run.
+
+        Subscriptions to all tasks, which are stored under the task ID None, are served first. ``frame_cache`` lets
+        subscribers with the same filter share the encoded events.
+        """
         while self._unsent:
             batch, work_since_yield = self._unsent[0], 0
             frame_cache: FrameCache = {}

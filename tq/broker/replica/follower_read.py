@@ -30,7 +30,11 @@ class FollowerRead:
     def __init__(
         self, applier: Applier, waits: WaitRegistry, handle_request: Callable[[Requester, m.Message], None]
     ) -> None:
-        """The public attributes describe an open client connection with admin permissions."""
+        """Create an object that sends requests through ``handle_request`` as if it were a client of this node.
+
+        The public attributes are those that the broker expects of a client connection. They describe an open connection
+        with admin permissions.
+        """
         self.peer = "this node"
         self.principal = ADMIN_KEY_FILE_CLIENT
         self.is_local = False
@@ -64,13 +68,20 @@ class FollowerRead:
         callbacks, self._in_flight = self._in_flight, []
         for done in callbacks:
             done(error)
+        # Callers that arrived after the request was sent need a newer index.
         if not self._in_flight:  # A callback may have sent the next request.
             self._send_next()
 
     # ---- the Requester interface ------------------------------------------------------------------------
 
     def send(self, message: m.Message) -> bool:
-        """Receive the leader's commit index, and finish once this node has applied it."""
+        """Receive the leader's response to this node's request for the commit index.
+
+        The broker treats this object as a client connection, so it delivers the response by calling ``send``. The
+        response is a ``KeysReply``, because the index is requested through the message for API keys.
+
+        The waiting callers are notified once this node has applied that index, or when an error occurs.
+        """
         if isinstance(message, m.ErrorReply):
             error = from_wire(message.error)
             # A leader of 0.1.0 lacks this request. It has no API keys to catch up with, so that counts as success.
@@ -87,6 +98,7 @@ class FollowerRead:
         self._finish(None if in_time else timeout_error)
 
     def send_error(self, rid: int | None, error: TqError) -> None:
+        """Receive an error in response to the request for the commit index, and pass it to the waiting callers."""
         self._finish(error)
 
     def accept_hello(self, reply: m.HelloReply) -> None:

@@ -35,7 +35,8 @@ class LeaderCheck:
         if self._context.node.membership.is_only_voter:  # A single voter is a quorum.
             proceed(self._applier.applied_index)
             return
-        # Waking the Raft node's loop makes it contact the followers.
+        # `start_read` begins Raft's read index check, and returns the ticket by which `on_reads_finished` finds this
+        # request. Waking the Raft node's loop makes it contact the followers.
         self._pending[self._context.node.start_read()] = requester, rid, proceed
         self._context.wake()
 

@@ -65,9 +65,11 @@ class LogTime:
         return max(0, self.now_ms() - self._median_wall_ms())
 
     def _half_speed_ms(self) -> float:
+        """Return the last entry's timestamp plus half of the real time that has passed since then."""
         return self._last_ms + (self._clock.monotonic_ms() - self._last_monotonic_ms) / 2
 
     def _median_wall_ms(self) -> int:
+        """Return the median of all voters' wall clocks, so that one wrong clock has no effect."""
         # Each offset is how far another voter's clock is ahead of this node's. The 0 stands for this node.
         offsets_ms = sorted([0, *self._offsets_ms()])
         return self._clock.wall_ms() + offsets_ms[(len(offsets_ms) - 1) // 2]  # The lower of two medians.

@@ -118,6 +118,7 @@ class PubSub:
         if not topics:
             requester.send(m.HearReply(message.rid, message.after, []))
             return
+        # Register a new subscriber, or register one again with its new topics and its buffered messages.
         if message.ear not in self._subscribers:
             subscriber = self._add_subscriber(
                 Subscriber(message.ear, topics, message.after)
@@ -149,6 +150,10 @@ class PubSub:
     # ---- publishing -----------------------------------------------------------------------------
 
     def _drain_publish_queue(self, requester: Requester) -> Iterator[None]:
+        """Handle one client's queued publish requests in order, and reply to each with the number of deliveries.
+
+        A request's ``words`` are the messages to publish. This generator yields regularly, so that other work can run.
+        """
         queue = self._publish_queues[requester]
         while queue:
             delivery_count = yield from self._publish(queue[0].words)

@@ -71,6 +71,7 @@ class WaitRegistry:
         return self._wait_for(self._by_task, (id, name), wait_ms, callback)
 
     def on_signal(self, id: bytes, name: str) -> None:
+        """End the waits for the signal ``name`` to task ``id``, and pass True (success) to their callbacks."""
         self._finish_all(self._by_task, (id, name), True)
 
     def wait_for_values(self, id: bytes, wait_ms: int, callback: Callable[[bool], None]) -> Callable[[], object]:
@@ -104,7 +105,10 @@ class WaitRegistry:
         return lambda: self._remove(self._by_index, index, wait)
 
     def on_applied(self, index: int, events: EventBatch) -> None:
-        """End the waits for this entry's index, and for the tasks that it has finished."""
+        """End the waits for this entry's index, and for the tasks that it has finished.
+
+        ``events`` holds the entry's task events in *runs*. Each run has one kind of event and the IDs of its tasks.
+        """
         for table in (self._by_task, self._by_values):
             for run in events.runs if table else ():
                 if run.kind in FINAL_EVENTS and not table.keys().isdisjoint(run.ids):
@@ -113,14 +117,15 @@ class WaitRegistry:
         self.on_index_applied(index)
 
     def on_index_applied(self, index: int) -> None:
+        """End the waits for all log indexes up to ``index``, and pass True (success) to their callbacks."""
         while self._indexes and self._indexes[0] <= index:
             self._finish_all(self._by_index, heapq.heappop(self._indexes), True)
 
     def on_state_replaced(self, index: int) -> None:
         """Update the waits after a snapshot has replaced the log up to ``index``.
 
-        Any task may have finished unnoticed. All waits for tasks and signals therefore end, and their callers check the
-        state again.
+        The node never applied the entries that the snapshot replaces, so any task may have finished unnoticed. All
+        waits for tasks and signals therefore end, and their callers check the state again.
         """
         for table in (self._by_task, self._by_values):
             for id in list(table):
@@ -161,6 +166,7 @@ class WaitRegistry:
         return True
 
     def _finish(self, table: WaitTable, key: object, wait: Wait, happened: bool) -> None:
+        """End a wait unless it has already ended. ``happened`` is False for a timeout."""
         if self._remove(table, key, wait):
             wait.callback(happened)
 

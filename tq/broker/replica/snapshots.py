@@ -72,6 +72,7 @@ class SnapshotManager:
 
     @property
     def installed_count(self) -> int:
+        """The number of snapshots that this process has installed."""
         return self._installer.installed_count
 
     @property

@@ -71,7 +71,11 @@ class SubscriptionHandlers:
     ) -> None:
         """Register an event subscription, reply, and resend the buffered events that follow ``resume_after``.
 
-        If ``resume_after`` is None, only new events are sent. With ``has_gap``, the reply always reports missed events.
+        ``resume_after`` identifies the last event that the client received, as ``[log index, number of the event within
+        that entry]``. None requests only new events.
+
+        The reply tells the client whether it has missed events that are no longer buffered. With ``has_gap``, the reply
+        always reports missed events.
         """
         start_after, applied_index, committed_index = resume_after, self._applier.applied_index, self._committed_index
         # New events start after the last event (``ORDINAL_MAX``) of the last committed entry.

@@ -128,7 +128,10 @@ class TaskStreams:
     # ---- Writing --------------------------------------------------------------------------------------
 
     def _find_task(self, topic: str, message_key: str) -> StreamKey | None:
-        """Return ``(queue, task ID)`` if a published message is a task's partial result, or else None."""
+        """Return ``(queue, task ID)`` if a published message is a task's partial result, or else None.
+
+        That is the case if the message's key is the ID of an existing task, and its topic is that task's queue.
+        """
         try:
             id = uuid.UUID(message_key).bytes if len(message_key) == UUID_CHARS else None
         except ValueError:
@@ -140,7 +143,9 @@ class TaskStreams:
         # The buffer is removed and inserted again, which keeps the buffers in the order of their last writes.
         buffer = self._buffers.pop(key, None)
         if buffer is None:
-            # New offsets must exceed all earlier ones, so that a listener with an old offset notices the gap.
+            # A listener may still have an offset from an evicted buffer or an earlier leader. New offsets start at the
+            # current time in microseconds, above all earlier ones, so that such a listener learns that it missed
+            # results.
             buffer = StreamBuffer(max(self._clock.wall_ms() * 1000, self._highest_offset + 1))
         else:
             self._size -= buffer.size
@@ -174,6 +179,10 @@ class TaskStreams:
     # ---- Reading --------------------------------------------------------------------------------------
 
     def _wake(self, reads: list[_Read]) -> Iterator[None]:
+        """Respond to the requests that were waiting for a task's next partial result.
+
+        There may be thousands of them, so this generator yields regularly to let other work run.
+        """
         cost = 0
         for read in reads:
             sent_bytes = self._finish(read)

@@ -121,10 +121,12 @@ class CertificateMonitor:
         return versions
 
     def _load(self) -> tuple[SSLContext | None, tuple[SSLContext, SSLContext] | None, dict[str, float], list[str]]:
-        """Return the TLS contexts for clients and for peers, the expiry times, and the certificates' problems.
+        """Read the certificate files, and return four values.
 
-        The contexts are None for connections that use no TLS. A problem is a reason why clients or other nodes may
-        reject a certificate.
+        - The TLS context for clients, or None if they do not use TLS.
+        - The two TLS contexts for peers, one per direction, or None if there are no such TLS connections.
+        - The expiry time of each certificate.
+        - The reasons why clients or other nodes may reject the certificates.
         """
         problems: list[str] = []
         has_peers = self._peers is not None and self._config.tls.is_enabled

@@ -68,6 +68,7 @@ def compute_budget(descriptors: int, clients_max: int, peer_count: int) -> Conne
     """
     # A node with peers also needs descriptors for its connections to them, and for peers that are still authenticating.
     needed = FILES_MAX + (limits.PEER_UNAUTHENTICATED_MAX + PEER_CONNECTIONS * peer_count if peer_count else 0)
+    # If the limit is high, reserve more than is needed: a quarter of it, up to ``RESERVED_DESCRIPTORS``.
     available = descriptors - max(needed, min(RESERVED_DESCRIPTORS, descriptors // 4))
     health = max(HEALTH_CONNECTIONS_MIN, min(HEALTH_CONNECTIONS_MAX, available // 8))
     handshakes = max(HANDSHAKES_MIN, min(limits.HANDSHAKES_MAX, available // 4))
@@ -122,7 +123,10 @@ class ConnectionLimits:
         return len(self._admitted) > self.clients_max * CROWDED_SHARE
 
     def is_flooded_by(self, peer: str) -> bool:
-        """Return whether the IP address of ``peer`` (``host:port``) has at least twice its allowed connections."""
+        """Return whether the IP address of ``peer`` (``host:port``) has at least twice its allowed connections.
+
+        The caller then closes new connections from that address without a response. A limit of 0 means no limit.
+        """
         return 0 < self._address_max * 2 <= self._counts_by_host[_host_of(peer)]
 
     def add(self, connection: Connection) -> None:
@@ -141,7 +145,7 @@ class ConnectionLimits:
             Backpressure: The client's IP address has too many connections, or the broker is at its connection limit and
                 no connection can be evicted.
         """
-        # The count already includes this connection.
+        # A limit of 0 means no limit. The count already includes this connection.
         if 0 < self._address_max < self._counts_by_host[_host_of(connection.origin)]:
             raise Backpressure(
                 f"this broker accepts at most {self._address_max} connections from one address "
@@ -169,6 +173,8 @@ class ConnectionLimits:
     def _evict_idle(self, now_s: float) -> bool:
         """Evict the oldest connection that has never sent a request. Return False if none is old enough."""
         while self._idle_since_s:
+            # ``_idle_since_s`` lists connections by admission time. It can still include some that have since sent a
+            # request.
             connection, since_s = next(iter(self._idle_since_s.items()))
             if connection.has_sent_request:
                 del self._idle_since_s[connection]

@@ -163,6 +163,7 @@ async def _handle_request(
     connections.mark_active(scope)
     scope.deadline = math.inf
     response = _route_request(event, endpoints)
+    # A slow handler returns a generator, which computes the response in chunks so that other tasks can run.
     status, content_type, body = response if isinstance(response, tuple) else await _run_chunks(response)
     headers = [
         ("content-type", content_type),

@@ -40,7 +40,8 @@ class SystemdNotifier:
     async def run(self) -> None:
         """Tell systemd that the broker is ready, and then send watchdog keepalives until cancelled.
 
-        Start this once the listeners are open.
+        A keepalive is sent only if the Raft node has made progress, so that systemd notices a hung broker. Start this
+        once the listeners are open.
         """
         if self._address:
             self._notify("READY=1")

@@ -109,6 +109,7 @@ def peer_contexts(tls: TlsSection, warn: Warn | None = None) -> tuple[ssl.SSLCon
     files = CertificateFiles.for_nodes(tls)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    # Any certificate from the cluster's CA is accepted. A node proves its identity inside the connection.
     client.check_hostname = False
     for context in (server, client):
         context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -162,7 +163,8 @@ def client_context(
     """Return the TLS context for client connections. Raise ConfigError if its files are unusable.
 
     ``warn`` receives any reason why clients may reject the certificate. With ``prefer_fast_curve``, the key exchange is
-    restricted to ``CURVE`` if this machine supports it.
+    restricted to ``CURVE`` if this machine supports it. An unauthenticated client could otherwise choose a much more
+    expensive curve.
     """
     tls = config.tls
     files = CertificateFiles.for_clients(tls)

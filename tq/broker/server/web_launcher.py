@@ -76,13 +76,18 @@ class WebLauncher:
             listener.close()
 
     async def serve(self) -> None:
-        """Run the web UI's child process whenever it is needed, until cancelled."""
+        """Run the web UI's child process whenever it is needed, until cancelled.
+
+        The child starts when a browser connects, and exits when it is idle. With gRPC enabled, it runs permanently.
+        After a failure, the next start is delayed by ``RESTART_DELAY_S``.
+        """
         has_grpc = bool(self._config.grpc.listen)
         if not self.listeners and not has_grpc:
             return
         while True:
             if not has_grpc:
                 await self._wait_for_connection()
+            # Nothing is written to this pipe. The child sees it close when the broker exits for any reason.
             read_end, write_end = os.pipe()
             try:
                 failure = await self._run_child(read_end)
@@ -167,6 +172,7 @@ class WebLauncher:
             command += ["--ca-file", config.tls.ca_file]
         if self.listeners and (pair := self._certificate_for("http.listen", config.http.address)):
             command += ["--cert-file", pair[0], "--key-file", pair[1]]
+        # Without gRPC, the child exits when it is idle. With gRPC, it must keep running.
         if not config.grpc.listen:
             return [*command, "--idle", str(IDLE_TIMEOUT_S)]
         if pair := self._certificate_for("grpc.listen", config.grpc.listen):

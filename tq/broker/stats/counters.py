@@ -119,7 +119,7 @@ class Statistics:
         return limit_views.list_limits(self._applier.txn, self.now_ms())
 
     def now_ms(self) -> int:
-        """Return the current log time, in Unix milliseconds."""
+        """Return the current time on the clock that timestamps the Raft log's entries, in Unix milliseconds."""
         return self._log_time.now_ms()
 
     def advance_time(self) -> None:
@@ -150,6 +150,7 @@ class Statistics:
         if any(kind in QUEUE_EVENTS for kind, _queue in counts):
             self._add_queue_chart_markers(applied)
         for (kind, queue), count in counts.items():
+            # Only the leader counts, so that the sum over all nodes counts each event once.
             if self._router.is_serving:
                 self.counters.count(machine.queue_name(queue), kind, count)
             if kind in QUEUE_REMOVING_EVENTS:

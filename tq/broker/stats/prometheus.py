@@ -41,6 +41,7 @@ def render_metrics(
         only_removal = dict.fromkeys(CODES, 0) | {"removed": 1}
         return (yield from render(encoder, None, [], [], only_removal, None))  # Report only that problem.
     failures_tolerated = None if cluster is None else cluster["may_lose"]
+    # Both are iterators over pages of rows, so that rendering can yield after each page.
     events, queues = statistics.counters.pages(), summary.pages()
     if visible.is_unrestricted:
         return (yield from render(encoder, status.node_stats(), events, queues, problems, failures_tolerated, limits))

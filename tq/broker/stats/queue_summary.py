@@ -67,6 +67,8 @@ class QueueSummary:
 
 
 class QueueSummaryCache:
+    """A cache of the state of all queues, which rereads only the queues that have changed."""
+
     def __init__(self, replica: Replica, clock: Clock) -> None:
         self._applier = replica.applier
         self._log_time = replica.log_time
@@ -89,11 +91,13 @@ class QueueSummaryCache:
     def get(self, min_index: int = 0) -> Generator[None, None, QueueSummary]:
         """Return a recent summary of all queues that reflects the log up to the applied entry ``min_index``.
 
-        A stale summary is refreshed first.
+        A stale summary is refreshed first. The refresh is a generator that all waiting callers share. Each caller
+        advances it by one step and then yields, so that other work can run.
         """
         refresh_count_at_start = self._refresh_count
-        # A summary from a refresh that started during this call is accepted even if it is stale again. Otherwise,
-        # constant changes could keep the caller here forever.
+        # A summary's ``generation`` is the number of the refresh that produced it. A summary from a refresh that
+        # started during this call is accepted even if it is stale again. Otherwise, constant changes could keep the
+        # caller here forever.
         while self._refresh_job is not None or (
             self._summary.generation <= refresh_count_at_start and self._is_stale(min_index)
         ):
@@ -108,7 +112,12 @@ class QueueSummaryCache:
         return self._summary
 
     def _is_stale(self, min_index: int) -> bool:
-        """Return whether the cached summary must be refreshed. A refresh of a few changed queues is cheap."""
+        """Return whether the cached summary must be refreshed before it is returned to a caller.
+
+        It must be refreshed if it may not reflect the log entry ``min_index``, or if it is at least ``CACHE_MS`` old. A
+        younger summary is also refreshed if entries were applied since, provided that few queues have changed, because
+        the refresh is then cheap.
+        """
         summary = self._summary
         if summary.start_index < min_index or self._clock.monotonic_ms() - summary.created_ms >= CACHE_MS:
             return True

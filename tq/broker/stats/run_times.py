@@ -90,7 +90,11 @@ class RunTimes:
         self._by_queue: dict[int, dict[int, Steps]] = {}
 
     def sample(self, runs: Sequence[EventRun]) -> None:
-        """Sample the IDs of the tasks that a log entry has completed, so that their times can be read later."""
+        """Keep a sample of the IDs of the tasks that a log entry has completed, so that their times can be read later.
+
+        ``runs`` holds the entry's events, in batches with the same kind, queue and task type. Each queue and type has
+        its own sample. Once there are ``TYPES_MAX`` samples, all further types share one.
+        """
         for kind, queue, type_, _extra, ids, _fences in runs:
             if kind == _COMPLETED:
                 sample = self._samples.get((queue, type_))
@@ -119,6 +123,7 @@ class RunTimes:
 
     def _add(self, task: t.Task, weight: int, *, has_type_row: bool) -> None:
         """Add a sampled task's wait and run times to the histograms, counting the task ``weight`` times."""
+        # Each series is a pair: its histograms by time interval, and the length and number of those intervals.
         series = [(self._get_type_steps((task.queue, task.type)), TYPE_RESOLUTION)] if has_type_row else []
         for queue in (TOTAL, task.queue) if self._is_queue_tracked(task.queue) else (TOTAL,):
             by_time_span = self._by_queue.setdefault(queue, {HOUR: {}, DAY: {}})
@@ -205,7 +210,7 @@ def _combine(parts: Sequence[Measurements]) -> Measurements:
 def merge_timings(nodes: Sequence[NodeHistory], time_span: int, now_ms: int) -> ClusterHistory:
     """Return the cluster's wait and run time percentiles over the last ``HOUR`` or ``DAY``.
 
-    Nodes of older versions report no histograms.
+    Each node reports histograms per time interval (``step``), except for nodes of older versions.
 
     The result's ``timings`` has a row for each interval in which tasks completed. Percentiles of intervals cannot be
     averaged, so ``timing_totals`` has separate rows for several longer periods that end now.

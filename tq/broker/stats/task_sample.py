@@ -28,6 +28,7 @@ class TaskSample:
 
     def __init__(self) -> None:
         self.ids: list[bytes] = []
+        # How many tasks each kept ID represents. This doubles whenever the sample is full.
         self.weight = 1
         self._added_count = 0
         self._next_position = 0  # The position, among all added IDs, of the next ID to keep.
@@ -43,6 +44,7 @@ class TaskSample:
             self.ids.append(ids[self._next_position - first_position])
             if len(self.ids) == SAMPLES_MAX:
                 self._drop_half()
+            # Choose a pseudorandom position in the next block, so that a periodic workload cannot distort the sample.
             offset = 0 if self.weight == 1 else _hash(self.ids[-1]) % self.weight
             self._next_position = len(self.ids) * self.weight + offset
 

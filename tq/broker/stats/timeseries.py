@@ -79,12 +79,14 @@ class _Resolution:
     def advance_to(self, step: int, gauges: array[int]) -> None:
         """Make ``step`` the current time step, and clear the old counts from the slots of the new steps.
 
-        ``gauges`` is stored for the step that was current until now, and for each new step.
+        ``gauges`` holds the number of pending tasks and the age of the oldest ready task. These two values are stored
+        for the step that was current until now, and for each new step.
         """
         if self.current_step is None:
             self.current_step = step
             self.rings[TOTAL] = _Ring(step, self.step_count)
         total_counts = self.rings[TOTAL].counts
+        # Each time step has a slot with one value per series. The gauges are the slot's last values.
         offset = self.slot_offset(self.current_step)
         total_counts[offset + FIRST_GAUGE : offset + len(SERIES)] = gauges
         for skipped_step in range(max(self.current_step + 1, step - self.step_count + 1), step + 1):
@@ -167,7 +169,12 @@ class TimeSeries:
                 buffered[kind_and_queue] = buffered.get(kind_and_queue, 0) + count
 
     def advance_to(self, time_ms: int) -> None:
-        """Advance both resolutions to a log time. The events of all earlier entries must already be recorded."""
+        """Move the hourly and the daily time series forward to ``time_ms``, a time on the Raft log's clock.
+
+        The events of all earlier log entries must already be recorded. Nothing happens while the time is still in the
+        current ten-second step. Otherwise, each finished step stores the current number of pending tasks and the age of
+        the oldest ready task (the gauges).
+        """
         if time_ms < self._until_ms:
             return
         self._flush()
@@ -204,6 +211,7 @@ class TimeSeries:
         return queue in self._resolutions[HOUR].rings
 
     def add_marker(self, time_ms: int, kind: str, **facts: str | int | None) -> None:
+        """Record an event that may explain a change in the charts, such as a new leader."""
         self._marks.append([time_ms, kind, facts])
 
     def on_state_replaced(self) -> None:
@@ -324,7 +332,10 @@ def _merge_last_minute(nodes: Sequence[NodeHistory]) -> dict[str, list[int]]:
 
 
 def _merge_highest(row: list[int | None], counts: Sequence[int], offset: int) -> None:
-    """Merge one node's ``counts`` into ``row`` from ``offset`` on, keeping the higher value at each position."""
+    """Merge one node's ``counts`` into ``row``, starting at ``offset``, by keeping the higher value at each position.
+
+    All nodes count the same events, so a lower count means that its node missed some.
+    """
     for position, count in enumerate(counts, offset):
         if 0 <= position < len(row):
             row[position] = max(row[position] or 0, count)

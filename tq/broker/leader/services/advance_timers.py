@@ -47,7 +47,12 @@ class TimerService:
         self._due_ms: float = 0  # The time of the earliest timer of any kind.
 
     def run_once(self) -> None:
+        """Propose an ``Advance`` command, which fires due timers, for each kind of timer that is due.
+
+        A kind is skipped while its previous command has not been applied.
+        """
         now_ms, index = self._now_ms(), self._applied_index()
+        # Only an applied entry can change the timers, so the cached due time is valid while the index is unchanged.
         if index == self._checked_index and now_ms < self._due_ms:
             return
         first_ms = math.inf

@@ -50,6 +50,7 @@ class IncrementalService:
         self._is_in_flight = False
 
     def run_once(self) -> None:
+        """Propose the next slice of work, unless one is already in flight or no work remains."""
         command = None if self._is_in_flight else self._next_command()
         if command is None:
             return

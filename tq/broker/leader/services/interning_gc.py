@@ -51,7 +51,12 @@ class NameCollector:
         self._has_warned = False
 
     def run_once(self) -> None:
-        """Start or continue a sweep, if one is needed."""
+        """Start or continue a garbage collection (sweep) of unused queue and task type names, if one is needed.
+
+        A cluster can have only ``NAMES_MAX`` names of each kind. A sweep starts when commands are waiting because their
+        new names do not fit. It also starts when the number of names has grown halfway from the last sweep's result to
+        that limit. Sweeps are separated by a pause, which is shorter while commands are waiting.
+        """
         self._name_admission.reject_expired()
         # ``_name_admission`` is truthy while commands are waiting.
         paused_until_ms = self._urgent_paused_until_ms if self._name_admission else self._paused_until_ms
@@ -100,6 +105,7 @@ class NameCollector:
             self._name_admission.on_sweep_finished(is_final_attempt=True)
         else:
             assert started_ms is not None
+            # The larger of the numbers of queue names and type names. Its growth determines when the next sweep starts.
             self._names_after_sweep = max(self._machine().name_counts.values())
             duration_ms = now_ms - started_ms
             self._paused_until_ms = now_ms + max(PAUSE_MS_MIN, PAUSE_FACTOR * duration_ms)

@@ -98,6 +98,7 @@ class CronService:
 
         def done(result: object, _index: int) -> None:
             self._in_flight.discard(command.name)
+            # The schedule skipped runs. A long gap takes several commands, so their counts are added up.
             if result == MOVED and isinstance(command, CronMove):
                 self._missed_counts[command.name] = self._missed_counts.get(command.name, 0) + command.missed
             # Log the total once the skipping is over: a run was proposed, or no further run is due.
