@@ -63,8 +63,9 @@ class Candidate:
     ) -> None:
         """Respond to a prevote or vote request, count a granted prevote or vote, or obey the leader's TimeoutNow.
 
-        The node has already applied Raft's term rules to the message. A received vote counts only after this node's
-        vote for itself is synced to disk.
+        The node has already applied Raft's term rules to the message. While this node has a live leader, it grants
+        neither prevotes nor votes, unless that leader requested the election to transfer its leadership. A received
+        vote counts only after this node's vote for itself is synced to disk.
         """
         syncobj = self._syncobj
         match message:
@@ -99,7 +100,7 @@ class Candidate:
                 assert_never(message)
 
     def request_prevotes(self, now_s: float) -> None:
-        """Start a PreVote round, because the election timer has expired.
+        """Ask the other voters whether they would vote for this node (PreVote), because its election timer has expired.
 
         Each round has a number, so that a late reply to an earlier round is not counted.
         """
@@ -113,7 +114,8 @@ class Candidate:
     def on_leader_exit(self, now_s: float) -> None:
         """Schedule an early election, because the leader's process has exited.
 
-        A node that is not a voter only stops treating the old leader as live.
+        The remaining voters campaign one after another, in the order of the voter list, so that they do not split the
+        vote. A node that is not a voter only stops treating the old leader as live.
         """
         self.is_leader_missing = True
         leader, voters = self._known_leader(), self._membership.voters
@@ -125,6 +127,8 @@ class Candidate:
 
     def start_election(self, now_s: float, *, transfer: bool) -> None:
         """Start an election in a new term. The vote requests are held until this node's own vote is synced.
+
+        The PySyncObj library enters the new term. Its own vote requests are discarded and replaced with tq's messages.
 
         ``transfer`` means that the leader requested the election, so voters grant it even if they have a live leader.
         """
@@ -143,12 +147,16 @@ class Candidate:
         )
 
     def on_vote_granted(self, peer: str, term: int, now_s: float) -> None:
-        """Restart the election timer, and hold the vote that PySyncObj has granted until it is synced."""
+        """Restart the election timer and queue the reply, after the Raft library (PySyncObj) has voted for ``peer``.
+
+        The reply is sent only once the vote is on disk. Otherwise this node could crash, forget the vote, and vote
+        again in the same term.
+        """
         self._elections.on_voted(now_s)
         self._unsynced_votes.hold([(peer, Vote(term))])
 
     def release_synced_votes(self, term: int) -> list[VoteMessage]:
-        """Return the votes and vote requests that may now be sent in ``term``."""
+        """Return the held votes and vote requests that may be sent in ``term``, now that this node's vote is synced."""
         return self._unsynced_votes.release(term)
 
     def _is_up_to_date(self, message: PreVote) -> bool:

@@ -85,7 +85,11 @@ class CommitQueue:
         return [self._read_entry(index) for index in range(first, end)]
 
     def _read_entry(self, index: int) -> Entry:
-        """Read an entry without its type byte. The placeholder entry that starts an empty log has empty data."""
+        """Read a log entry in the form that the state machine receives.
+
+        The payload's leading type byte is removed. Membership entries, and the placeholder entry that starts an empty
+        log, have empty data because the state machine has nothing to apply for them.
+        """
         if index <= FIRST_BASE_INDEX:
             return Entry(index, 0, b"")
         payload = self._journal.read_payload(index)

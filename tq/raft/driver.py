@@ -74,19 +74,21 @@ class Wakeup:
     def set_timeout(self, timeout_s: float) -> None:
         """Make the current wait time out ``timeout_s`` from now.
 
-        The alarm is left alone if it falls in the second half of the timeout. It is also left alone if it is slightly
-        late, because timeouts are rounded up to whole milliseconds.
+        To avoid moving the alarm (``_run_alarm``) on every call, it is left alone if it falls in the second half of the
+        timeout. It then goes off early, and sleeps again for the remaining time. It is also left alone if it is
+        slightly late, because timeouts are rounded up to whole milliseconds.
         """
         deadline_s = self._deadline_s = trio.current_time() + timeout_s
         if not -min(_ROUNDING_S, timeout_s / 4) <= deadline_s - self._alarm_scope.deadline <= timeout_s / 2:
             self._alarm_scope.deadline = deadline_s
 
     def close(self) -> None:
+        """End the background task that implements the timeouts."""
         self._is_open = False
         self._alarm_scope.cancel()
 
     def _notify(self) -> None:
-        """Like ``notify``, but only for the event loop's thread."""
+        """Wake the waiting task, or remember the notification if none waits. Call only on the event loop's thread."""
         if self._waiter is None:
             self._has_pending_notification = True
         else:
@@ -139,7 +141,10 @@ class PassRunner:
         self._reported_leader_term = 0
 
     def run_once(self) -> bool:
-        """Run one pass, and return whether it made progress. Exceptions from the node and the callbacks propagate."""
+        """Run one pass, and return whether it made progress. Exceptions from the node and the callbacks propagate.
+
+        The callbacks receive the committed entries, the leadership changes and the results of reads, in that order.
+        """
         node = self._node
         last_index = node.last_index
         self._before_turn()
@@ -189,7 +194,10 @@ async def run(
     has_failed = False
 
     def run_now() -> None:
-        """Run a pass in the calling task. If it raises, stop the driver too, in case the caller suppresses that."""
+        """Run a pass in the calling task, so that a peer's message is handled without a task switch.
+
+        If the pass raises, the driver's own loop is stopped too, in case the caller suppresses the exception.
+        """
         nonlocal has_failed
         is_done = False
         try:

@@ -119,7 +119,10 @@ class ElectionState:
         self._leader_contact_s = float("-inf")
 
     def on_leader_exit(self, slot: int, slot_count: int, now_s: float) -> None:
-        """Start a fast failover, in which this node has position ``slot`` among ``slot_count`` remaining voters.
+        """Make the election timer expire early, because the leader's process has exited.
+
+        To avoid a split vote, the ``slot_count`` remaining voters campaign in consecutive time slots, and ``slot`` is
+        this node's position among them. The slots repeat until the minimum election timeout has passed.
 
         Further calls have no effect until a leader makes contact.
         """
@@ -144,7 +147,7 @@ class ElectionState:
 
         The election timer is set for the next attempt, in case this round fails.
         """
-        if now_s < self._fast_failover_end_s:
+        if now_s < self._fast_failover_end_s:  # The next attempt is this node's next time slot.
             self.deadline_s = now_s + self._fast_failover_interval_s
         else:
             self.restart_timer(now_s)
@@ -218,7 +221,12 @@ class UnsyncedVotes:
         self._held = messages
 
     def release(self, term: int) -> list[VoteMessage]:
-        """Remove and return the messages of ``term`` whose vote is synced, and drop those of other terms."""
+        """Remove and return the held (peer, message) pairs that may now be sent.
+
+        A vote or a vote request must not be sent until this node has synced its vote to disk. A Vote message needs the
+        stored vote to be for the recipient. A vote request needs the stored vote to be for this node. Messages from any
+        term other than ``term`` are obsolete and are dropped.
+        """
         if not self._held:
             return []
         current = [(peer, message) for peer, message in self._held if message.term == term]

@@ -52,8 +52,9 @@ class Follower:
     def on_leader_contact(self, leader_id: str, term: int, commit_index: int, *, is_after_silence: bool) -> None:
         """Record a message from the leader of ``term``, and reset the replication state if the term is new.
 
-        After a silence, ``first_leader_commit`` is outdated as a target for catching up, so the next append sets it
-        again.
+        This node counts as caught up once it reaches ``first_leader_commit``, the first commit index that the leader
+        sent. If the leader had been silent for a while (``is_after_silence``), that target is outdated. It is then
+        cleared, and the next append sets it again.
 
         Raises:
             InternalError: the term already has a different leader.
@@ -92,6 +93,11 @@ class Follower:
     def handle_append(self, message: Append, commit_index: int, wall_ms: int, now_s: float) -> Ack | Reject | None:
         """Validate an append of the current term, and write its new entries to the journal.
 
+        The response is a rejection if the log lacks the preceding entry. Conflicting entries are truncated, but if a
+        disk sync is in progress, the message is deferred until it ends. An acknowledgement is sent immediately only if
+        it has news for the leader (newly synced entries, or a new heartbeat round for linearizable reads) or a
+        keepalive is due.
+
         Return the response to send immediately, or None. ``take_due_ack`` returns the acknowledgement that follows the
         sync.
 
@@ -111,6 +117,7 @@ class Follower:
             return Reject(self.term, message.sequence, self._read_round, wall_ms, message.prev_index, self.match_index)
         first_new_index = self._find_first_new_index(message)
         message_last_index = message.prev_index + len(message.entries)
+        # If the first new entry's index is already in use, the log conflicts with the leader's from there on.
         has_conflict = first_new_index <= message_last_index and first_new_index <= journal.last_index
         if has_conflict:
             if journal.is_syncing:
@@ -161,14 +168,19 @@ class Follower:
         return Ack(self.term, self._append_sequence, self._read_round, wall_ms, self._acked_index)
 
     def _durable_match_index(self) -> int:
-        """Return the highest index that may be acknowledged, which is 0 until the leader's term is synced."""
+        """Return the highest log index that this node may acknowledge to the leader.
+
+        An acknowledged entry must match the leader's log and be synced to disk. The leader's term must be synced too,
+        so the result is 0 until it is.
+        """
         journal = self._journal
         return min(self.match_index, journal.durable_index) if journal.durable_term >= self.term else 0
 
     def _has_prev_entry(self, message: Append) -> bool:
         """Run Raft's consistency check: return whether the log has the entry that precedes the message's entries.
 
-        An entry that was removed by compaction is committed, so it counts as present.
+        An entry that was removed by compaction is committed, so it counts as present. A term mismatch at or below
+        ``match_index`` raises InternalError, because that part of the log is already known to match the leader's.
         """
         journal, prev_index = self._journal, message.prev_index
         if prev_index > journal.last_index:

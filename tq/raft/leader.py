@@ -96,6 +96,7 @@ class Leader:
         self.set_time(now_s, wall_ms)
 
     def _new_non_voter(self, now_s: float) -> PeerProgress:
+        """Return the initial state of a non-voter, which is only ever sent entries that the leader has synced."""
         return PeerProgress(self._journal.durable_index + 1, now_s, is_voter=False)
 
     def end_term(self) -> None:
@@ -165,6 +166,7 @@ class Leader:
 
     @property
     def has_unsent_entries(self) -> bool:
+        """Whether the log has entries that can be sent to a voter now. Paused voters do not count."""
         last_index = self._journal.last_index
         for progress in self.progress.values():
             if progress.next_index <= last_index and not progress.is_paused and progress.is_voter:
@@ -185,7 +187,11 @@ class Leader:
                 self.send_entries(peer, first - 1, journal.term_at(first - 1), count)
 
     def send_heartbeats(self, now_s: float) -> None:
-        """Send an empty append to each peer that needs one."""
+        """Send an empty append to each peer that needs one.
+
+        A peer needs one after a heartbeat interval without messages, shortly after the commit index has advanced, and
+        when a linearizable read is waiting for the peers to confirm this node's leadership (a new ``read_round``).
+        """
         commit_index = self._syncobj.commit_index
         for peer, progress in self.progress.items():
             if commit_index > progress.commit_sent:
@@ -280,7 +286,11 @@ class Leader:
         return True
 
     def _handle_ack(self, peer: str, ack: Ack, now_s: float) -> bool:
-        """Process an acknowledgement, and return whether there are now entries to commit or send."""
+        """Process an acknowledgement, and return whether there are now entries to commit or send.
+
+        The peer's match index advances. If flow control had paused the peer, sending resumes once its unacknowledged
+        data is below half of the limits.
+        """
         progress = self._record_response(peer, ack, now_s)
         if ack.matched_index > self._journal.last_index:
             raise InternalError(
@@ -340,6 +350,7 @@ class Leader:
             self._resume(peer, progress)
 
     def _report_next_index(self, peer: str, progress: PeerProgress, now_s: float) -> None:
+        """Set the next index that PySyncObj sends to a voter. The library does not track non-voters."""
         if progress.is_voter:
             self._syncobj.feed_next_index(peer, progress.next_index, now_s)
 
@@ -350,7 +361,10 @@ class Leader:
                 self._pause(peer, progress)
 
     def on_synced(self) -> bool:
-        """Pass on the acknowledgements that were withheld from PySyncObj until the leader's own sync.
+        """Resume the work that was waiting for the leader's own log to be synced to disk.
+
+        The Raft library (PySyncObj) assumes that the leader has stored all of its own entries. A peer's acknowledgement
+        of entries that the leader had not synced was therefore withheld from the library, and is passed on now.
 
         Return whether entries may now be ready to commit, or to send to non-voters.
         """
@@ -365,6 +379,11 @@ class Leader:
         return bool(waiting_peers)
 
     def _record_response(self, peer: str, response: Ack | Reject, now_s: float) -> PeerProgress:
+        """Record that a peer has responded, and return its replication state.
+
+        The response echoes a round number that confirms this node's leadership for linearizable reads. A peer that was
+        silent for too long stops counting as caught up.
+        """
         progress = self.progress[peer]
         if now_s > progress.last_response_s + CAUGHT_UP_LAG_S:
             progress.caught_up_s = None
@@ -373,7 +392,11 @@ class Leader:
         return progress
 
     def _report_match_index(self, peer: str, progress: PeerProgress) -> bool:
-        """Tell PySyncObj how much of the log a voter has stored, up to the leader's own durable index.
+        """Tell the Raft library (PySyncObj) how much of the log a voter has stored, so that it can commit entries.
+
+        The library assumes that the leader has stored all of its own entries. The reported index is therefore capped at
+        the last entry that the leader has synced. The library does not track non-voters, so nothing is reported for
+        them.
 
         Return whether there are now entries to commit or, for a non-voter, entries to send.
         """
@@ -573,6 +596,7 @@ class Leader:
         }
 
     def _missing_bytes(self, progress: PeerProgress) -> int | None:
+        """Return how many bytes of snapshot and log the peer needs, or None if its transfer has not started."""
         if not self._needs_snapshot(progress):
             return self._journal.bytes_after(progress.match_index)
         if progress.snapshot_sender is None:
@@ -586,7 +610,8 @@ class Leader:
     def confirmed_round(self) -> int:
         """Return the latest heartbeat round that a majority of the voters, including this node, has responded to.
 
-        ``rounds`` omits the leader, so only ``quorum - 1`` of its items are needed.
+        Each linearizable read starts a numbered round, and may be served once that round is confirmed. ``rounds`` omits
+        the leader, so only ``quorum - 1`` of its items are needed. A single voter confirms every round itself.
         """
         rounds = sorted(
             (progress.acked_round for progress in self.progress.values() if progress.is_voter), reverse=True

@@ -26,6 +26,7 @@ class LeadershipTransfer:
         self._is_timeout_now_sent = False
 
     def begin(self, target: str, now_s: float) -> None:
+        """Start a transfer to the node ``target``, and start its timeout."""
         self.target, self._deadline_s, self._is_timeout_now_sent = target, now_s + self._timeout_s, False
 
     def end(self) -> None:
@@ -40,7 +41,11 @@ class LeadershipTransfer:
             )
 
     def poll(self, syncobj: SyncObjAdapter, now_s: float) -> str | None:
-        """Return the successor's id if it should now be sent TimeoutNow. That happens once per transfer."""
+        """Return the successor's id if it should now be sent TimeoutNow, which makes it start an election.
+
+        That happens once per transfer, when the successor has the whole log. All other calls return None. A transfer
+        that has passed its deadline is abandoned.
+        """
         if self.target is None:
             return None
         if now_s >= self._deadline_s:

@@ -261,6 +261,7 @@ def _describe_kind(number: int, cls: type[Any]) -> _MessageKind:
     getter = attrgetter(*(name for name, _ in field_types))
     # ``attrgetter`` returns a tuple only if it has several names.
     fields = getter if len(field_types) > 1 else (lambda message: (getter(message),))
+    # Count the fields of type ``int`` at the start, which are validated on a fast path.
     leading_int_count = len(list(takewhile(lambda name: name[1] == "int", field_types)))
     return _MessageKind(number, cls, fields, validators, leading_int_count)
 

@@ -29,7 +29,10 @@ class OfflineLogReader:
     """
 
     def __init__(self, disk: Disk, snapshot: SnapshotId | None = None) -> None:
-        """Scan the log's segment files in order, and stop at the first one that is corrupt or follows a gap."""
+        """Scan the log's segment files in order, and stop at the first one that is corrupt or follows a gap.
+
+        Pass ``snapshot`` if the node stopped while it was installing that snapshot.
+        """
         self._disk = disk
         self._segments: list[tuple[str, SegmentScan]] = []
         self.last_index, self.last_term = FIRST_BASE_INDEX, 0
@@ -51,6 +54,7 @@ class OfflineLogReader:
     @property
     def base_index(self) -> int:
         """The index of the entry before the first one in the log."""
+        # Each segment is a (path, scan result) pair.
         return self._segments[0][1].header.base_index if self._segments else self.last_index
 
     def read_entries(self, above: int) -> Iterator[tuple[int, bytes]]:

@@ -93,6 +93,7 @@ class PeerProgress:
             self.inflight_bytes -= self.inflight.popleft()[1]
 
     def clear_inflight(self) -> None:
+        """Forget the unacknowledged appends, so that they no longer count against the flow control limits."""
         self.inflight.clear()
         self.inflight_bytes = 0
 

@@ -46,6 +46,7 @@ class ProposalQueue:
 
     @property
     def has_membership(self) -> bool:
+        """Whether a membership entry is queued for the next tick."""
         return any(map(is_membership_entry, self.queued))
 
     @property

@@ -207,6 +207,7 @@ class SyncObjAdapter:
             # step.
             self._last_tick_s = max(now_s, self._last_tick_s + _TICK_STEP_S)
         self._library_time_s = self._last_tick_s + _CLOCK_OFFSET_S
+        # The library cannot be given a clock, so its time function is replaced for the duration of the call.
         clock = library.monotonicTime
         library.monotonicTime = self._clock
         try:
@@ -463,7 +464,12 @@ class SyncObjLog:
         return _get_entry(journal, index)
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Append a proposal to the journal, replacing a pickled membership entry with tq's member list."""
+        """Append an entry to tq's journal. PySyncObj calls this for each proposal.
+
+        For a change of voters, PySyncObj passes a pickled entry in its own format. The journal receives tq's member
+        list instead, which ``change_voters`` has queued in ``_pending_membership``. Every stored entry must have the
+        type byte NO_OP, because PySyncObj would later unpickle any other entry.
+        """
         if command[:1] == _MEMBERSHIP and self._pending_membership:
             command = self._pending_membership.pop(0)
         if command[:1] != NO_OP:
@@ -551,6 +557,7 @@ class StoredEntry:
         return 3
 
     def __getitem__(self, item: int) -> Any:
+        """Return the payload stand-in (item 0), the index (item 1) or the term (item 2)."""
         if item == 1:
             return self._index
         if item == 2:
@@ -594,7 +601,7 @@ class EntrySlice(Sequence[SyncObjEntry]):
 
 
 def _get_entry(journal: Journal, index: int) -> SyncObjEntry:
-    """Return log entry ``index`` in the form that PySyncObj expects, without reading the disk."""
+    """Return log entry ``index`` as PySyncObj's (payload, index, term), without reading the disk."""
     if index == journal.base_index:
         return NO_OP, index, journal.base_term
     return journal.get_cached(index) or StoredEntry(journal, index)

@@ -45,7 +45,16 @@ class SnapshotSender:
         return self.source.id.size - (self._acked_bytes or 0)
 
     def handle_ack(self, snapshot_id: SnapshotId, offset: int, now_s: float) -> None:
-        """Process the peer's report that it has ``offset`` bytes of the snapshot, and decide what to send next."""
+        """Process the peer's report that it has ``offset`` bytes of the snapshot, and decide what to send next.
+
+        ``_window_parts`` is the number of parts that may be in flight. There are four cases:
+
+        - The offset has grown. Sending continues with a full window.
+        - This is the first report, or the offset has shrunk. Sending moves to that offset.
+        - The offset is unchanged, and the report answers a probe (an empty part that asks for the offset). The parts in
+          flight were lost, so they are resent one at a time.
+        - The offset is unchanged otherwise. The report is a duplicate and is ignored.
+        """
         if snapshot_id != self.source.id or offset > snapshot_id.size:
             return
         if self._acked_bytes is not None and offset > self._acked_bytes:
@@ -53,6 +62,7 @@ class SnapshotSender:
             self._next_offset = max(self._next_offset, offset)
             self._window_parts = limits.SNAPSHOT_PARTS_MAX
         elif offset != self._acked_bytes:
+            # A peer that falls back to offset 0 has lost what it had received. Count that as a restart.
             self.restarts += int(bool(self._acked_bytes) and offset == 0)
             self._next_offset = offset
         elif self._is_probing:
@@ -66,7 +76,8 @@ class SnapshotSender:
     def next_part(self, term: int, wall_ms: int, now_s: float, resend_s: float, part_bytes: int) -> SnapshotPart | None:
         """Return the next snapshot part to send, or None if nothing is due. Call this until it returns None.
 
-        After ``resend_s`` without sending, the result is a probe.
+        Data is sent while the limit on unacknowledged parts allows it. After ``resend_s`` without sending, the result
+        is a probe: an empty part that asks the peer how many bytes it has.
         """
         snapshot = self.source.id
         acked_bytes, offset, data = self._acked_bytes, self._next_offset, b""

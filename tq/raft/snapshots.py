@@ -90,6 +90,7 @@ def find_pending_id(disk: Disk) -> SnapshotId | None:
 
 
 def complete_path(snapshot_id: SnapshotId) -> str:
+    """Return the path of a snapshot's file once it has been fully received and verified."""
     return f"{DIRECTORY}/{snapshot_id.name}{COMPLETE_SUFFIX}"
 
 

@@ -87,6 +87,7 @@ def describe_cluster_mismatch(node_id: str, peer: str) -> str:
 
 
 def describe_foreign_data(node_id: str) -> str:
+    """Return the error message for a node whose data directory belongs to a different cluster."""
     return (
         f"{node_id} {legacy_text.OTHER_DATA}. Do not delete its data directory: "
         "it may hold the only copy of that cluster's tasks. "
@@ -95,6 +96,7 @@ def describe_foreign_data(node_id: str) -> str:
 
 
 def describe_peer_conflict(node_id: str, peers: Sequence[str]) -> str:
+    """Return the error message for a node that rejects tasks because its ``peers`` are in another cluster."""
     return (
         f"{node_id} accepts no tasks because its cluster.peers lists nodes of another cluster: "
         f"{', '.join(peers)}. Each cluster may hold the only copy of its tasks, so delete no data directory. "

@@ -88,6 +88,7 @@ class SegmentHeader:
         return crc32c(self.salt)
 
     def encode(self) -> bytes:
+        """Return the header's bytes: the magic number and the fields, their checksum, and four zero bytes."""
         checked = struct.pack("<8sQQ8s", MAGIC, self.base_index, self.base_term, self.salt)
         return checked + struct.pack("<II", crc32c(checked), 0)
 
@@ -107,7 +108,12 @@ class SegmentHeader:
 def encode_records(
     header: SegmentHeader, entries: Iterable[RawEntry], durable_index: int, commit_index: int
 ) -> list[bytes]:
-    """Return the byte strings to write for ``entries``: a record header and a payload for each."""
+    """Return the byte strings to write for ``entries``: a record header and a payload for each.
+
+    A record header starts with the segment's marker bytes and a checksum. It also stores how far the log was synced and
+    committed at the time of writing. Recovery uses the synced index to distinguish corruption from an interrupted
+    write.
+    """
     seed, mark = header.seed, header.mark
     parts: list[bytes] = []
     for payload, index, term in entries:
@@ -166,10 +172,12 @@ class SegmentScan:
 
     @property
     def last_index(self) -> int:
+        """The index of the last valid entry."""
         return self.header.base_index + len(self.offsets)
 
     @property
     def last_term(self) -> int:
+        """The term of the segment's last entry or, if it is empty, of the entry before the segment (the base entry)."""
         return self.terms[-1][1] if self.terms else self.header.base_term
 
 
@@ -212,6 +220,7 @@ def scan_segment(file: File) -> SegmentScan:
             term = record.term
             scan.terms.append((index, term))
         if (
+            # The first two bytes of the payload show whether the entry changes the cluster's membership.
             record.length > 1
             and window[offset + RECORD_HEADER_BYTES : offset + RECORD_HEADER_BYTES + 2] == MEMBERSHIP_PREFIX
         ):

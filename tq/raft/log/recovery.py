@@ -71,6 +71,7 @@ def open_journal(
         )
         raise StorageFailed(f"cannot open the journal at {path}: {error.strerror or error}{advice}") from error
     base = segments[0].header
+    # ``term_runs`` has a (first index, term) pair for each stretch of entries that have the same term.
     term_runs = [(base.base_index, base.base_term), *(run for scan in log.scans.values() for run in scan.terms)]
     # Compacted entries are committed.
     commit_index = max(base.base_index, applied_index, *(scan.commit_index for scan in log.scans.values()))

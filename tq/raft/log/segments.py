@@ -35,6 +35,7 @@ class Segment:
 
     @property
     def last_index(self) -> int:
+        """The log index of the segment's last entry. ``base_index`` is the index just before its first entry."""
         return self.header.base_index + len(self.offsets)
 
     def span(self, index: int) -> tuple[int, int]:
@@ -116,6 +117,7 @@ def create_segment(disk: Disk, path: str, header: bytes) -> File:
 
 def new_segment(disk: Disk, random: Random, base_index: int, base_term: int) -> Segment:
     """Durably create an empty segment file for the entries that follow entry ``base_index`` of term ``base_term``."""
+    # Record checksums depend on the random salt, so that recovery cannot mistake a user's data for a record.
     header = SegmentHeader(base_index, base_term, random.bytes(SALT_BYTES))
     path = segment_path(base_index)
     return Segment(path, create_segment(disk, path, header.encode()), header, array("I"), HEADER_BYTES)
@@ -140,6 +142,7 @@ def resync_segment(segment: Segment, durable_index: int) -> None:
     file = segment.file
     if file.size() > segment.end:
         file.truncate(segment.end)
+    # Start at the first record that is not known to be durable. ``span`` returns a record's start and end offsets.
     offset = segment.end if durable_index >= segment.last_index else segment.span(durable_index + 1)[0]
     while offset < segment.end:
         chunk = file.read(offset, min(limits.MIB, segment.end - offset))

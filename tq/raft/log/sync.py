@@ -110,6 +110,7 @@ class InlineSync:
         self._result: SyncResult | None = None
 
     def start(self, job: Job) -> None:
+        """Run the job to completion now, and keep its result for ``take``."""
         if self._result is not None:
             raise InternalError("cannot start a sync while another is in progress")
         self._result = _run_job(job, self._clock)
@@ -135,6 +136,7 @@ class ThreadSync:
     """Runs jobs on a thread that starts with the first job and exits in ``close``."""
 
     def __init__(self, clock: Clock, durations: SyncDurations | None = None) -> None:
+        # The sync thread calls this after each job, so that the event loop collects the result.
         self.wake: Callable[[], None] | None = None
         self.durations = SyncDurations() if durations is None else durations
         self._clock = clock
@@ -144,6 +146,7 @@ class ThreadSync:
         self._in_flight = False
 
     def start(self, job: Job) -> None:
+        """Queue a job for the sync thread, which is started on first use. Only one job may be in progress."""
         if self._in_flight:
             raise InternalError("cannot start a sync while another is in progress")
         if self._thread is None:
@@ -160,6 +163,7 @@ class ThreadSync:
                 wake()
 
     def take(self) -> SyncResult | None:
+        """Return the result of the job that the thread has finished, or None if there is none yet."""
         if not self._results:
             return None
         result = self._results.popleft()

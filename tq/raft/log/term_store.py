@@ -48,6 +48,7 @@ class TermVote:
     vote: str | None
 
     def encode(self) -> bytes:
+        """Return the contents of a term file: magic bytes, a checksum, the sequence number, the term and the vote."""
         vote = (self.vote or "").encode()
         body = struct.pack("<QQH", self.sequence, self.term, len(vote)) + vote
         return _MAGIC + crc32c(body).to_bytes(4, "little") + body

@@ -72,7 +72,12 @@ class MemberRecord:
     addresses: tuple[str, ...] = ()
 
     def to_row(self, *, is_new: bool = False) -> list[Any]:
-        """Return the record's row. ``is_new`` means that the entry being encoded admits this member."""
+        """Return the record as a list for CBOR encoding.
+
+        ``is_new`` means that the log entry being encoded is the one that admits this member. An entry cannot contain
+        its own index, so None stands for it. A voter without addresses uses the short form that older versions can
+        read.
+        """
         row: list[Any] = [self.incarnation, None if is_new else self.index]
         if self.state is MemberState.VOTER and not self.addresses:
             return row
@@ -100,6 +105,7 @@ class MembershipList:
     @property
     def rejoining(self) -> list[str]:
         """The members whose data directory was replaced, and that regain their vote in the next list."""
+        # A record's ``state`` is the role that the member should reach, so these members do not vote yet but should.
         return [id for id in self.non_voters if self.records[id].state is MemberState.VOTER]
 
     @property
@@ -121,6 +127,7 @@ def encode(
     log index.
     """
     body: list[Any] = sorted(ids)
+    # The payload is ``[voter ids, records]``, or only the voter ids if there are no records.
     if records:
         rows = {id: record.to_row(is_new=id == new_member) for id, record in sorted(records.items())}
         body = [body, rows]
@@ -167,7 +174,11 @@ def _parse_ids(ids: list[object]) -> tuple[str, ...]:
 
 
 def _parse_record(id: object, row: object, index: int) -> MemberRecord:
-    """Parse one member record of the list in entry ``index``. Raises ValueError."""
+    """Parse one member record of the list in entry ``index``. Raises ValueError.
+
+    The row is [data directory id, index of the entry that admitted it], optionally followed by the member's state and
+    addresses. An index of None means that this entry admitted the member.
+    """
     match row:
         case [bytes(incarnation), (int() | None) as stored_index, *optional_fields] if (
             isinstance(id, str) and id and len(incarnation) == limits.ID_BYTES and 0 <= (stored_index or 0) <= index
@@ -195,7 +206,7 @@ class MembershipHistory:
     def __init__(self, disk: Disk, stored: MembershipList | None, entries: list[MembershipList]) -> None:
         self._disk = disk
         self._stored = stored  # The list in the members file, which outlives log compaction.
-        self._entries = entries
+        self._entries = entries  # The lists that are still in the log, oldest first.
         self.known_ids = {
             name for membership in [stored, *entries] if membership is not None for name in membership.member_ids
         }

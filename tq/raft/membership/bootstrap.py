@@ -136,7 +136,8 @@ class IdentityRecord:
         The format number also records whether the directory was restored from a backup or joined an existing cluster.
         Only those two formats include ``admitted_index``, the log position at which the directory entered the cluster.
         """
-        # Only a formed node has a log, so one field stores both facts.
+        # One field stores both `is_formed` and `has_log`. Only a formed node has a log, so `has_log` is stored as a
+        # nonzero number, which older releases read as `is_formed` being true.
         formed = FORMED_WITH_LOG if self.has_log else self.is_formed
         fields = [self.node_id, self.incarnation, self.cluster_id, self.members, formed]
         format_ = FORMAT_RESTORED if self.is_restored else FORMAT_JOINED if self.is_joiner else FORMAT
@@ -156,6 +157,8 @@ class IdentityRecord:
             raise ValueError(
                 f"the file has format {format_}, but this version supports formats {FORMAT} to {FORMAT_RESTORED}"
             )
+        # The format number also says whether the data directory joined an existing cluster or was restored from a
+        # backup. Only those formats end with the log index at which it entered the cluster (`admitted`).
         node_id, incarnation, cluster_id, members, formed, *admitted = fields
         return IdentityRecord(
             node_id,
@@ -311,6 +314,7 @@ class Identity:
     @property
     def is_waiting_to_join(self) -> bool:
         """Whether this node is waiting to be added to an existing cluster, even one that it has not contacted yet."""
+        # With some lengths of `cluster.peers`, such as 4 or 6, a node can only join a cluster and never form one.
         return not self.is_formed and (self._record.is_waiting or len(self._configured_ids) in JOIN_ONLY_SIZES)
 
     @property
@@ -339,7 +343,12 @@ class Identity:
 
     @property
     def awaited_peers(self) -> list[str]:
-        """The configured nodes that this node is still waiting for before a new cluster can form."""
+        """The configured nodes that this node is still waiting for before a new cluster can form.
+
+        First, every node must send its data directory id, from which this node computes the cluster id. Then every node
+        must report the same cluster id. A node that was restored from a backup computes the id last, so it first waits
+        for the cluster ids of all other nodes.
+        """
         if self.is_formed or self.is_waiting_to_join:
             return []
         if self._record.cluster_id is not None:
@@ -349,7 +358,14 @@ class Identity:
 
     @property
     def bootstrap_obstacle(self) -> str | None:
-        """Why this node will not form a new cluster, or None if it only has to wait for its peers."""
+        """Why this node will not form a new cluster, or None if it only has to wait for its peers.
+
+        There are two obstacles. A member of an existing cluster may have connected to this node, in which case forming
+        would create a second cluster. Or the setting ``cluster.bootstrap`` may be false.
+
+        A restore from a backup is meant to replace the old cluster. A restore therefore ignores that setting, and
+        ignores connections that were made before this process started.
+        """
         record, known_member = self._record, self._other_clusters.known_member
         if record.cluster_id is not None:
             return None
@@ -399,7 +415,8 @@ class Identity:
     def find_conflicting_peers(self, members: Collection[str]) -> list[str]:
         """Return the configured nodes that belong to another cluster, or an empty list if that is not a conflict.
 
-        ``members`` are this cluster's members according to the Raft log.
+        It is a conflict if they are at least as many as the configured nodes of this node's own cluster, so one stray
+        node cannot stop a larger cluster. ``members`` are this cluster's members according to the Raft log.
         """
         non_members = self.find_peers_to_check(members)
         foreign = [id for id in non_members if id in self._other_clusters.foreign_peers]
@@ -432,14 +449,15 @@ class Identity:
         )
 
     def generate_token(self) -> None:
-        """Store a new rollback token. The caller sends it to the peers."""
+        """Store a new token by which peers can tell this data directory from an older copy. The caller sends it."""
         if self.rollback_detector is not None:
             self.rollback_detector.generate_token()
 
     def validate_peer(self, ident: Ident) -> Rejection | None:
         """Return why the peer that presented ``ident`` is rejected, or None if it is accepted.
 
-        While a new cluster is forming, this method also advances that process.
+        A member must have the right cluster id and incarnation, and must not run on an older copy of its data
+        directory. While a new cluster is forming, this method also advances that process.
         """
         if ident.node_id == self._record.node_id:
             return Rejection(
@@ -478,11 +496,16 @@ class Identity:
 
     @property
     def _is_restoring(self) -> bool:
-        """Whether this node or a configured peer was restored from a backup. Only meaningful before the promise."""
+        """Whether this node or a configured peer was restored from a backup. Valid until a cluster id is stored."""
         return self._record.is_restored or bool(self._restored_log_starts)
 
     def _record_cluster(self, ident: Ident) -> None:
-        """Store any evidence in a peer's identity that another cluster exists."""
+        """Store any evidence in a peer's identity that another cluster exists.
+
+        If this node is already in a cluster, it records whether the peer belongs to a different cluster. If this node
+        is not in a cluster yet, it stores the peer's node id and cluster id on disk. That record keeps this node from
+        creating a second cluster by mistake, even after a restart.
+        """
         record, is_listed = self._record, ident.node_id in self._configured_ids
         if self.is_formed:
             self._record_peer(ident.node_id, is_foreign=ident.cluster_id not in (None, record.cluster_id))
@@ -503,9 +526,11 @@ class Identity:
             self._cancel_forming_if_cluster_exists()
 
     def _record_peer(self, peer: str, *, is_foreign: bool) -> None:
-        """Record on disk whether ``peer`` belongs to another cluster, and report any change.
+        """Record on disk whether ``peer`` belongs to another cluster (``is_foreign``), and report any change.
 
-        Only the nodes that can cause a conflict are tracked (``find_peers_to_check``).
+        The broker stops serving clients if too many of the nodes in ``cluster.peers`` are foreign, so only those nodes
+        are tracked. This cluster's initial members are exempt, because they may have left and their machines been
+        reused.
         """
         is_candidate = self.is_formed and peer in self._configured_ids and peer not in self.initial_members
         if is_candidate and is_foreign != (peer in self._other_clusters.foreign_peers):
@@ -514,7 +539,15 @@ class Identity:
                 self.on_conflict_change()
 
     def _cancel_forming_if_cluster_exists(self) -> None:
-        """Withdraw this node's promise if a node outside ``cluster.peers`` has shown that another cluster exists."""
+        """Stop forming a new cluster if this node has learned that a cluster already exists.
+
+        ``known_member`` is a peer that has connected and presented a cluster id. If that peer is not in the setting
+        ``cluster.peers``, it is not one of the nodes that are forming the new cluster, so its cluster must be another
+        one.
+
+        This node then erases the cluster id and members that it has stored. That is safe because a node does not vote
+        until its cluster is formed.
+        """
         record, known_member = self._record, self._other_clusters.known_member
         # This node has stored the members of a new cluster, and is neither joining nor restoring an existing one.
         is_forming = record.members is not None and not (record.is_formed or record.is_joiner or record.is_restored)
@@ -649,7 +682,11 @@ class Identity:
         return is_removed_member or self._validate_member(ident) is not None
 
     def _advance_bootstrap(self) -> None:
-        """Make the promise, and then mark the cluster as formed, as far as the peers' responses allow."""
+        """Take the next steps toward forming a new cluster, as far as the peers' responses allow.
+
+        Once every configured node has sent its data directory id, this node computes the cluster id from them and
+        stores it. Once every node has reported the same cluster id, the cluster is marked as formed and Raft may start.
+        """
         if self.is_waiting_to_join:
             return
         # The process may have stopped right after it recorded that another cluster exists.

@@ -66,7 +66,8 @@ class Membership:
 
     Args:
         configured: the voters until the log has a list. It is empty for a joining node.
-        initial_members: the incarnations of those voters. If they are unknown, responses from any directory count.
+        initial_members: the incarnations (data directory ids) of those voters. If they are unknown, responses from any
+            directory count.
 
     Attributes:
         voters: the current voters, even if their list is uncommitted.
@@ -116,7 +117,11 @@ class Membership:
         return self._journal.membership.current == self._current_list
 
     def reload(self) -> None:
-        """Adopt the latest membership list in the Raft log, if it differs from the previous one."""
+        """Adopt the latest membership list in the Raft log, if it differs from the previous one.
+
+        A list takes effect even while it is uncommitted. Its index is kept in ``_uncommitted_index``, so that
+        ``on_committed`` can report when the list becomes committed.
+        """
         if self.is_current:
             return
         self._current_list = self._journal.membership.current
@@ -131,6 +136,7 @@ class Membership:
         """
         if self._uncommitted_index > index:
             return False
+        # This is higher than any log index, so the test above makes later calls return False.
         self._uncommitted_index = _NO_INDEX
         self.on_change()
         return True
@@ -191,8 +197,9 @@ class Membership:
     def check_incarnation(self, peer: str, incarnation: Incarnation, index: int, committed_index: int) -> str | None:
         """Return why ``peer`` may not connect with the data directory ``incarnation``, or None if it may.
 
-        ``index`` is the log entry that the peer claims admitted its directory. This node may be behind, so it accepts
-        the peer if that entry is not committed here yet, or if an uncommitted list names the directory.
+        ``index`` is the log entry that the peer claims admitted its directory. The peer is rejected only if the
+        committed membership list names another directory for it. It is accepted if an uncommitted list names its
+        directory, or if ``index`` is not committed here yet, because this node may be behind.
         """
         committed = self._get_committed_records(committed_index)
         committed_record = committed.get(peer)
@@ -239,6 +246,7 @@ class Membership:
         self.set_removed(is_removed=self._node_id not in self.voters or index > self._journal.last_index)
 
     def set_removed(self, *, is_removed: bool) -> None:
+        """Record whether this node has been removed from the cluster, and call ``on_removed`` if that has changed."""
         if is_removed != self.is_removed:
             self.is_removed = is_removed
             self.on_removed()

@@ -62,9 +62,11 @@ class OtherClusters:
             ) from error
 
     def set_known_member(self, known_member: ClusterMember | None) -> None:
+        """Store the node that showed that a cluster already exists, or forget it if ``known_member`` is None."""
         self._store(known_member, self.foreign_peers)
 
     def set_foreign(self, peer: str, *, is_foreign: bool) -> None:
+        """Store whether the configured ``peer`` belongs to a different cluster."""
         self._store(self.known_member, self.foreign_peers | {peer} if is_foreign else self.foreign_peers - {peer})
 
     def _store(self, known_member: ClusterMember | None, foreign_peers: frozenset[str]) -> None:

@@ -55,6 +55,11 @@ def plan_next_change(
 ) -> MembershipChange | None:
     """Return the next membership change, or None if nothing can be changed now.
 
+    The first applicable step is chosen: restore the vote of a member whose data directory was replaced, remove a
+    leaving non-voter, remove a leaving voter that is unavailable, promote caught-up non-voters, and finally remove a
+    leaving voter that is available. Successors are thus promoted before a working voter leaves. A leader that is
+    leaving must transfer leadership first.
+
     Args:
         is_ready: returns whether a non-voter has been up to date for long enough to be promoted.
         is_unavailable: returns whether a member has stopped responding.
@@ -99,6 +104,7 @@ class _Members:
 
     @property
     def removable_voters(self) -> list[str]:
+        # Neither of two voters may leave, because a single voter would commit entries that exist on only one disk.
         return [] if len(self.voters) == 2 else self.leaving_voters
 
     def with_voters(self, *ids: str) -> MembershipChange:
@@ -137,6 +143,8 @@ def _promote_candidates(
     if any(is_unavailable(id) for id in members.staying if id != leader_id):
         return None
     ready = _select_promotions(members.staying, [id for id in members.candidates if is_ready(id)])
+    # Raft adds one voter at a time. The exception is a single voter, which grows to three in one step, because with two
+    # voters the failure of either would stop the cluster.
     count = 2 if len(members.voters) == 1 else 1
     return members.with_voters(*ready[:count]) if ready else None
 

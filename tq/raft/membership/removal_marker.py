@@ -18,7 +18,7 @@ FILE_NAME: Final = "removed"
 
 
 def is_stored(disk: Disk, incarnation: bytes) -> bool:
-    """Return whether the marker file records that this incarnation was removed.
+    """Return whether the marker file records that the data directory with the id ``incarnation`` was removed.
 
     Raises StorageFailed.
     """

@@ -96,12 +96,16 @@ class RollbackDetector:
     ) -> str | None:
         """Return a reason to reject the peer if it runs on an older copy of its data directory, or else None.
 
-        A peer with a new incarnation is accepted without a comparison. The tokens of an accepted peer are recorded.
+        The directory is an older copy if it has not reached the number of the last token that was recorded for the
+        peer, or has a different token at that number. A peer with a new directory id (``incarnation``) is accepted
+        without a comparison. The tokens of an accepted peer are recorded.
         """
         peer = self._peers.get(node_id)
         if peer is None or peer.incarnation != incarnation:
             self._record(node_id, PeerTokens(incarnation, tokens))
             return None
+        # `recent` lists tokens newest first, and `number` is the number of the newest. `at(n)` is token number n, or
+        # None.
         newest, stored = tokens.recent[0], peer.tokens
         is_older = tokens.number < stored.number or tokens.at(stored.number) not in (None, stored.recent[0])
         # The second condition recognizes a copy that was rejected before, by the token that was remembered then.

@@ -87,7 +87,10 @@ class MessageReader:
         return None
 
     def _add_chunk(self, body: bytes) -> bytes | None:
-        """Buffer a chunk, and return the whole message if this was its last chunk."""
+        """Buffer a chunk, and return the whole message if this was its last chunk.
+
+        A chunk consists of a channel byte, a flag byte (``MORE`` or ``LAST``) and the data.
+        """
         channel = _parse_channel(body)
         if len(body) < 2 or body[1] not in (MORE, LAST):
             raise ProtocolError("a peer sent a message chunk without a valid continuation flag")

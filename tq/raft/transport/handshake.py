@@ -76,6 +76,7 @@ class Handshake:
         self.is_done = False
         self.trailing_data = b""
         self._side = side
+        # There are two secrets during a rotation. Both are accepted, and the first is presented.
         self._secrets = split_secrets(secret)
         self._primary_secret = self._secrets[0]
         self._nonce = random.bytes(NONCE_BYTES)

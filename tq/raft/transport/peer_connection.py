@@ -52,6 +52,7 @@ class Ident:
     is_token_renewal: bool = attrs.field(default=False, eq=False)
 
     def encode(self) -> bytes:
+        """Return the body of an IDENT frame."""
         fields: list[object] = [self.cluster_id, self.node_id, self.incarnation, self.to_id]
         return cbor.dumps([*fields, self.admitted_index] if self.admitted_index else fields)
 
@@ -82,6 +83,7 @@ def _is_id(value: object) -> bool:
 
 
 def _is_index(rest: list[object]) -> bool:
+    """Return whether the trailing fields of a peer's identity are empty, or are a single positive log index."""
     return not rest or (len(rest) == 1 and type(rest[0]) is int and 0 < rest[0] < 1 << 63)
 
 
@@ -185,7 +187,10 @@ class PeerConnection:
         return self._last_received_ms
 
     def send_tokens(self, tokens: RollbackTokens) -> None:
-        """Queue this node's rollback tokens. Only an outbound connection may send them."""
+        """Queue the tokens by which the peer checks that this node's data directory is not an older copy.
+
+        Only an outbound connection may send them.
+        """
         self.send_queue.push_frame(frames.WHOLE, bytes((frames.CHANNEL_STATUS,)) + tokens.encode())
 
     @property
@@ -198,7 +203,8 @@ class PeerConnection:
         self.is_closed = True
         if self._handshake is not None:
             return b""
-        # Discard the queued frames.
+        # Discard the queued frames. The BYE frame holds the reason, followed by a zero byte and a code if the peer must
+        # act on a rejection, for example because it was removed from the cluster.
         self.send_queue = SendQueue()
         self.send_queue.push_frame(
             frames.BYE, reason.encode()[: limits.KIB] + (b"\0" + self._rejection_code if self._rejection_code else b"")
@@ -247,7 +253,12 @@ class PeerConnection:
         return handshake.trailing_data
 
     def _read(self, data: bytes) -> list[tuple[int, bytes]]:
-        """Process the frames in ``data``, and return the (channel, message) pairs, except for rollback tokens."""
+        """Process the frames in ``data``, and return the (channel, message) pairs for the node.
+
+        The peer's first frame must be its identity (IDENT), and BYE closes the connection. A WHOLE frame holds a
+        complete message. One kind of message is handled here instead of being returned: the peer's rollback tokens,
+        which reveal whether it runs on an older copy of its data directory.
+        """
         messages: list[tuple[int, bytes]] = []
         self._reader.receive(data)
         while (frame := self._reader.next()) is not None:
@@ -295,6 +306,7 @@ class PeerConnection:
         if type_ != frames.IDENT:
             raise ProtocolError("a peer did not start with an IDENT frame")
         ident = Ident.decode(body)
+        # ``to_id`` is the node that the sender of an identity expects to reach.
         if ident.to_id != self._ident.node_id:
             raise ProtocolError(
                 f"{ident.node_id} tried to connect to {ident.to_id}, but reached {self._ident.node_id}. Check the "
@@ -307,6 +319,7 @@ class PeerConnection:
             )
         self._validate(ident)
         self.peer = ident
+        # Only small frames were accepted while the peer was unidentified.
         self._reader.allow_large_frames()
         if self._side is Side.ACCEPTOR:
             own_ident = attrs.evolve(self._ident, to_id=ident.node_id)

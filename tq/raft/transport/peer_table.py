@@ -184,7 +184,11 @@ class PeerTable:
         self.close_inbound()
 
     def broadcast_tokens(self) -> None:
-        """Send this node's current rollback tokens to all reachable peers."""
+        """Send this node's current rollback tokens to all reachable peers.
+
+        A node regularly writes a new random token to its data directory, and its peers remember the tokens. If the node
+        later starts from an older copy of the directory, it lacks the newest token, so the peers can reject it.
+        """
         tokens = self._callbacks.get_ident().rollback_tokens
         for connection in map(self._get_usable, self._outbound):
             if connection is not None and tokens is not None:
@@ -206,7 +210,11 @@ class PeerTable:
         return [peer for peer in self._outbound if self._get_usable(peer) is not None]
 
     def get_bye_reasons(self, code: bytes) -> list[str]:
-        """Return the reasons that peers gave when they closed this node's connection with the rejection ``code``."""
+        """Return the reasons that peers gave when they closed this node's connection with the rejection ``code``.
+
+        The code is REMOVED if this node was removed from the cluster, or OUTDATED if its data directory is an older
+        copy.
+        """
         return [outbound.reason for outbound in self._outbound.values() if outbound.bye_code == code]
 
     @property
@@ -285,6 +293,8 @@ class PeerTable:
             is_refused: the peer's address refused the connection.
         """
         outbound = self._outbound[peer]
+        # A peer that rejects this node sends a final BYE frame with a reason. The frame also has a code if this node
+        # was removed from the cluster or its data directory is outdated.
         code = b"" if outbound.connection is None else outbound.connection.protocol.bye_code
         if outbound.connection is not None:
             outbound.bye_code = code
@@ -311,6 +321,7 @@ class PeerTable:
 
         The caller must call ``on_inbound_closed`` when the connection ends.
         """
+        # At the limit, evict the oldest connection that has not started the handshake, or else the oldest of all.
         if len(self._unidentified) >= limits.PEER_UNAUTHENTICATED_MAX:
             silent = (candidate for candidate in self._unidentified if not candidate.protocol.has_peer_hello)
             oldest = next(silent, None) or next(iter(self._unidentified))
@@ -321,6 +332,7 @@ class PeerTable:
         return connection
 
     def on_inbound_closed(self, connection: ConnectionHandle) -> None:
+        """Record that an inbound connection has closed."""
         self._unidentified.pop(connection, None)
         peer = connection.protocol.peer
         # Skip this if a newer connection from the same node has already replaced this one.
@@ -343,7 +355,7 @@ class PeerTable:
                 self._callbacks.on_message(protocol.peer, channel, message)
         if protocol.peer is not None and not protocol.is_closed and not connection.is_identified:
             connection.is_identified = True
-            if connection.target is None:
+            if connection.target is None:  # The peer opened this connection.
                 self._register_inbound(protocol.peer.node_id, connection)
             else:
                 self._outbound[connection.target].backoff.on_established()
@@ -368,7 +380,10 @@ class PeerTable:
         return rejection
 
     def _get_duplicate_activity_ms(self, ident: Ident) -> int | None:
-        """Return when another connected broker with the same node ID last sent data, or None if there is none."""
+        """Return when another connected broker with the same node ID last sent data, or None if there is none.
+
+        The ID of its data directory (``incarnation``) distinguishes such a broker from ``ident``.
+        """
         rival = self._inbound.get(ident.node_id)
         if rival is None or rival.protocol.peer is None or rival.protocol.peer.incarnation == ident.incarnation:
             return None
@@ -382,7 +397,11 @@ class PeerTable:
         return outbound.connection
 
     def _register_inbound(self, peer: str, connection: ConnectionHandle) -> None:
-        """Record an inbound connection, now that the handshake has shown that it comes from the node ``peer``."""
+        """Record an inbound connection, now that the handshake has shown that it comes from the node ``peer``.
+
+        The connection replaces any older one from the same node. Nodes that are not in this node's peer list may
+        connect too, but only ``UNLISTED_PEERS_MAX`` of them. Beyond that, the oldest such connection is closed.
+        """
         self._unidentified.pop(connection, None)
         older = self._inbound.get(peer)
         self._inbound[peer] = connection
@@ -403,6 +422,10 @@ class PeerTable:
             outbound.connection.close()
 
     def _notify_if_exited(self, peer: str) -> None:
+        """Call ``on_peer_exit`` if the peer's process has evidently exited.
+
+        That is the case if its address refused the last connection attempt and no connection from it is still open.
+        """
         outbound = self._outbound.get(peer)
         if outbound is not None and outbound.is_refused and peer not in self._inbound:
             self._callbacks.on_peer_exit(peer)

@@ -127,7 +127,11 @@ class PreauthBudget:
         self._balance_s = min(BURST_S, self._balance_s - seconds)
 
     def _refill(self, now_s: float) -> bool:
-        """Refill the budget for the time since the last call, and return whether any budget is available."""
+        """Add CPU seconds to the budget for the time since the last call, and return whether any budget is available.
+
+        The budget grows by ``CPU_SHARE`` of the elapsed time, plus ``IDLE_SHARE`` of the time in which this thread was
+        idle. The amount is added as a negative charge.
+        """
         cpu_s = self.cpu_time_s()
         elapsed_s = now_s - self._refilled_s
         idle_s = elapsed_s - (cpu_s - self._refill_cpu_s)
@@ -179,7 +183,11 @@ class PreauthTicket:
             self._is_metered = True
 
     def spend(self, seconds: float) -> None:
-        """Record a metered connection's CPU time, and charge whatever exceeds the advance charge."""
+        """Record CPU time used for this connection, and charge the shared budget for any that was not already charged.
+
+        An estimated cost was charged in advance when the connection was allowed to proceed. A connection that is exempt
+        or has authenticated is not metered, and is not charged.
+        """
         if self._is_metered:
             self._spent_s += seconds
             if self._spent_s > self._charged_s:
@@ -187,7 +195,10 @@ class PreauthTicket:
                 self._charged_s = self._spent_s
 
     def on_authenticated(self) -> None:
-        """Refund this connection's CPU time, add as much again, and give its address an exemption."""
+        """Refund this connection's CPU time to the shared budget, and add as much again.
+
+        The address also earns an exemption: its next connection does not have to wait for CPU budget.
+        """
         self._budget.add_exemption(self._address)
         if self._is_metered:
             self._is_metered = False
@@ -256,7 +267,10 @@ class AcceptLimiter:
         self._window_start_s = now_s
 
     def admit(self, address: str, now_s: float) -> PreauthTicket | None:
-        """Return a new connection's ticket, or None if it must be closed. An exemption can replace a token."""
+        """Return a ticket that tracks a new connection's CPU time, or None if the connection must be closed.
+
+        Each connection costs one token. If none is available, an address is still admitted if it holds an exemption.
+        """
         self._tokens = min(limits.HANDSHAKES_MAX, self._tokens + (now_s - self._refilled_s) * limits.HANDSHAKES_PER_S)
         self._refilled_s = now_s
         if now_s - self._window_start_s >= 1:

@@ -38,6 +38,7 @@ class ReconnectBackoff:
         self._established_ms: int | None = None
 
     def on_attempt(self) -> None:
+        """Record the start of a connection attempt."""
         self._attempt_started_ms = self._clock.monotonic_ms()
 
     def on_established(self) -> None:
@@ -45,7 +46,12 @@ class ReconnectBackoff:
         self._established_ms = self._clock.monotonic_ms()
 
     def on_closed(self) -> None:
-        """Schedule the next connection attempt after a connection has closed or an attempt has failed."""
+        """Schedule the next connection attempt after a connection has closed or an attempt has failed.
+
+        If the connection had lasted at least ``STABLE_CONNECTION_MS``, the backoff is reset and the next attempt is due
+        immediately. Otherwise, the delay is 0.5 to 1.5 times the current backoff, and the backoff then doubles up to
+        its limit.
+        """
         now_ms = self._clock.monotonic_ms()
         self._attempt_started_ms = None
         established_for_ms = 0 if self._established_ms is None else now_ms - self._established_ms

@@ -1,5 +1,8 @@
 """The message with a node's rollback tokens (``membership/rollback_detection.py``).
 
+The tokens are a numbered series of random values in the node's data directory. Peers record them, and detect an older
+copy of the directory because it lacks the latest ones.
+
 The message follows the node's IDENT frame. It has the form of a response to status request 0, which is never sent.
 Nodes of the first release reject unknown messages, but ignore such a response.
 """

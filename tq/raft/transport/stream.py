@@ -62,6 +62,7 @@ class SocketStream:
         self._is_sending = False
 
     def send_now(self, data: bytes) -> int:
+        """Send as much of ``data`` as possible without blocking, and return the number of bytes sent."""
         try:
             return self._send(data)
         except (BlockingIOError, InterruptedError):
@@ -80,6 +81,7 @@ class SocketStream:
             self._is_sending = False
 
     async def receive_some(self) -> bytes:
+        """Wait for data and return it. The result is empty at the end of the stream."""
         if self._early_data:
             early, self._early_data = self._early_data, b""
             return early

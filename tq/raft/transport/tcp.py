@@ -150,6 +150,7 @@ class PeerTransport:
 
     async def run(self, *listeners: socket.socket) -> None:
         """Connect to the peers and accept their connections, until cancelled."""
+        # Limit the rate and the CPU time of inbound connections that have not authenticated yet.
         limiter = AcceptLimiter(self._budget, trio.current_time())
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
@@ -194,6 +195,7 @@ class PeerTransport:
         self._failed_attempts[peer] += 1
 
         def on_identified() -> None:
+            """Stop counting the attempt as failed, and exempt the peer's next inbound connection from throttling."""
             self._failed_attempts[peer] -= 1
             self._budget.add_exemption(host)  # the peer will connect from this host too
 
@@ -223,7 +225,11 @@ class PeerTransport:
         return self._initial_addresses.get(peer, current) if self._failed_attempts[peer] % 2 else current
 
     async def _serve(self, sock: socket.socket, address: str, limiter: AcceptLimiter, ticket: PreauthTicket) -> None:
-        """Run one inbound connection until it closes, and log why it closed."""
+        """Run one inbound connection until it closes, and log why it closed.
+
+        Unauthenticated connections share a budget of CPU time. ``ticket`` charges this connection's time to that budget
+        until the peer has identified itself.
+        """
 
         def on_identified() -> None:
             """Refund what the connection was charged against the limits for unauthenticated connections."""

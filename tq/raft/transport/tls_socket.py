@@ -49,13 +49,15 @@ class TlsSocket:
     """
 
     def __init__(self, sock: socket.socket, context: ssl.SSLContext, host: str | None = None) -> None:
+        """Wrap a connected socket. ``host`` is the server's name on the client side, and None on the server side."""
         self._socket = sock
         # OpenSSL reads and writes ciphertext in these memory buffers instead of using the socket.
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
         self.has_received = False
         self._unsent = b""  # ciphertext that the kernel has not accepted yet
-        # Plaintext bytes that are already encrypted, but that ``send`` has not reported as sent.
+        # Plaintext bytes that are already encrypted, but that ``send`` has not reported as sent. The caller will pass
+        # them again, and they must not be encrypted twice.
         self._unreported_bytes = 0
 
     async def handshake(self, before_step: Callable[[bool], Awaitable[object]] | None = None) -> bytes:
