@@ -41,6 +41,7 @@ class Line(str):
 
     @classmethod
     def of(cls, text: str, values: Values) -> Line:
+        """Return the rendered ``text`` as a string that also carries the ``values`` that it was rendered from."""
         line = cls(text)
         line.values = values
         return line
@@ -61,6 +62,7 @@ def escape_entry(text: str, *, keep_colours: bool = False) -> str:
 
 
 def safe_repr(value: object) -> str:
+    """Return ``repr(value)``, or a placeholder if that raises."""
     try:
         return repr(value)
     except Exception as error:  # noqa: BLE001 - the application's __repr__
@@ -68,6 +70,7 @@ def safe_repr(value: object) -> str:
 
 
 def safe_str(value: object) -> str:
+    """Return ``str(value)``, or a placeholder if that raises."""
     try:
         return str(value)
     except Exception as error:  # noqa: BLE001 - the application's __str__
@@ -171,6 +174,7 @@ class JsonRenderer:
         self._frames = structlog.tracebacks.ExceptionDictTransformer(show_locals=False)
 
     def __call__(self, values: Mapping[str, Any]) -> str:
+        """Render the values, with any exception as a structured traceback. Unencodable values become strings."""
         error = error_of(values)
         # The traceback goes under "exception", so an application's value with that name is renamed.
         line = rename_clashing_keys(values, () if error is None else ("exception",))

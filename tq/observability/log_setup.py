@@ -111,6 +111,7 @@ class _Settings:
 
 
 def is_json() -> bool:
+    """Return whether this process has configured its log to use the JSON format."""
     return "json" in current_settings()
 
 
@@ -154,6 +155,7 @@ def _render(_logger: Any, _method: str, values: Values) -> Line:
 
 
 def write(values: Mapping[str, Any]) -> None:
+    """Render a line and write it to the log."""
     assert _Settings.lines is not None, "log_setup.configure must be called first"
     _Settings.lines.write(f"{render_line(values)}\n")
 
@@ -216,6 +218,7 @@ class LineWriter:
         self._format = format_
 
     def write(self, text: str) -> None:
+        """Write ``text``, or count it as lost if that fails. If earlier lines were lost, first report how many."""
         try:
             if self.lost:
                 self._write(self._format_loss_report())

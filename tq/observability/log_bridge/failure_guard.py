@@ -29,10 +29,16 @@ _thread: Final = _Thread()
 
 
 def never_raising(call: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a log call so that it reports a failure and returns None instead of raising."""
+    """Wrap a log call so that it reports a failure and returns None instead of raising.
+
+    Nesting is limited to ``DEPTH_MAX`` log calls, in case a handler or ``__repr__`` logs without end. An exception that
+    a signal handler raised during the call is raised again when the outermost call returns.
+    """
 
     def guard(*args: Any, **kwargs: Any) -> Any:
         depth = _thread.depth
+        # `_thread` is per-thread state. Once the limit is reached, `is_runaway` drops all further nested calls until
+        # the outermost one returns, and the problem is reported only once.
         if depth >= DEPTH_MAX or _thread.is_runaway:
             if not _thread.is_runaway:
                 _thread.is_runaway = True

@@ -110,6 +110,11 @@ def install() -> None:
 
 
 def _is_not_current_log_call(record: logging.LogRecord) -> bool:
+    """Return False for the record that tq's logging hooks are currently handling in this thread.
+
+    This is a filter for ``logging.lastResort``, which writes records that have no handler. tq writes those records
+    itself, so they would otherwise appear twice.
+    """
     return _thread.log_call is None or _thread.log_call.record is not record
 
 
@@ -347,7 +352,11 @@ def _wrap_handler(handler: logging.Handler) -> None:
 
 
 def _emit(handler: logging.Handler, emit: Callable[[logging.LogRecord], None], record: logging.LogRecord) -> None:
-    """Call a handler's original ``emit``, and note that the handler accepted the record of the current log call."""
+    """Call a handler's original ``emit``, and note that the handler accepted the record of the current log call.
+
+    Of the handlers that write to standard output or error, only the first writes the record, so that it appears in the
+    worker's log once. The worker's log rate limit applies to that handler.
+    """
     log_call = _thread.log_call
     # The record did not come straight from a logger. For example, another handler or a queue has forwarded it.
     if log_call is None or log_call.emitting is not None or handler not in log_call.handlers:
@@ -501,7 +510,12 @@ def _wrap_listener_start(start: Callable[..., None]) -> Callable[..., Any]:
 
 
 def _wrap_configure(configure: Callable[..., None]) -> Callable[..., Any]:
-    """Wrap ``dictConfig`` or ``fileConfig``, so that existing loggers stay enabled."""
+    """Wrap ``dictConfig`` or ``fileConfig``, so that existing loggers stay enabled.
+
+    Both functions disable existing loggers by default, which often silences an application by accident. The loggers
+    stay enabled even with an explicit ``disable_existing_loggers=True``, but their records are then no longer attached
+    to task errors.
+    """
 
     def run(*args: Any, **kwargs: Any) -> None:
         loggers = [

@@ -90,6 +90,7 @@ def _wrap_process_event(process: Callable[..., Any]) -> Callable[..., Any]:
                 text = Coloured(text)
         return (_sanitize_and_keep(text, method) if is_console else text,), kwargs
 
+    # structlog inspects the stack to find where a line was logged, so each wrapper must be hidden from it.
     observe_safely = _hide_from_call_site(never_raising(_hide_from_call_site(observe, process)), process)
 
     def process_event(bound: Any, method: str, event: Any, values: Values) -> Any:
@@ -111,6 +112,7 @@ def _sanitize_and_keep(text: str, method: str) -> str:
     if isinstance(text, Line):
         values = text.values
     else:
+        # Only the finished text is available. The `FORMATTED` key says that the application rendered it.
         values = {"level": "error" if method == "exception" else method, "event": text, FORMATTED: text}
     is_admitted = WorkerCallbacks.passes_rate_limit(values)
     WorkerCallbacks.keep_for_error(values)
@@ -122,4 +124,5 @@ def _sanitize_and_keep(text: str, method: str) -> str:
         return mask_secrets(escape_json_controls(text.replace("\n", " ") if log_setup.is_json() else text))
     if log_setup.is_json():  # The application rendered text, which becomes the message of a JSON entry.
         return log_setup.render_line({"level": values["level"], "event": text})
+    # `Coloured` marks a line whose escape sequences are all the application's own colours.
     return mask_secrets(escape_entry(text, keep_colours=isinstance(text, Coloured)))
