@@ -80,6 +80,7 @@ class ApplyBenchmark:
 
 
 def measure_best(bench: ApplyBenchmark, tasks: int) -> dict[str, float]:
+    """Return the lowest time per task for each kind of command over several rounds."""
     rounds = [bench.run_round(number, tasks) for number in range(ROUNDS)]
     return {kind: min(row[kind] for row in rounds) for kind in rounds[0]}
 
@@ -97,6 +98,10 @@ def open_stores() -> Iterator[dict[str, Store]]:
 
 
 def main(arguments: list[str]) -> None:
+    """Print the state machine's time per task for each kind of store.
+
+    A numeric argument sets the number of tasks. ``--profile`` prints a profile of one round on the LMDB store instead.
+    """
     numbers = [argument for argument in arguments if argument.isdigit()]
     tasks = int(numbers[0]) if numbers else TASKS_DEFAULT
     monotonic_s = RealClock().monotonic_s

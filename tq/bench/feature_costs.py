@@ -101,7 +101,10 @@ FEATURES: Final[dict[str, Submit]] = {
 
 
 def measure_costs(count: int) -> Iterator[tuple[str, float]]:
-    """Yield ``(feature, microseconds per task)``, starting with the baseline."""
+    """Yield ``(feature, microseconds per task)``, starting with the baseline.
+
+    Each feature runs ``count`` tasks several times. The lowest cost is reported, because noise only adds to it.
+    """
     for label, submit in FEATURES.items():
         with BenchCluster() as cluster:
             cluster.start_workers(1, SLOTS)

@@ -44,7 +44,7 @@ class LoadPlan:
     priority: int
 
     def wait_for_start(self) -> float:
-        """Report readiness, sleep until the start time, and return the monotonic time at which to stop."""
+        """Report readiness, sleep until the start time in ``gate``, and return the monotonic time at which to stop."""
         print(READY, flush=True)
         while not self.gate.exists():
             time.sleep(GATE_POLL_SECONDS)
@@ -83,12 +83,14 @@ def main() -> None:
 
 
 def submit_singly(plan: LoadPlan) -> tuple[int, list[float]]:
+    """Submit one task per request from one blocking client."""
     with Client(plan.address) as client:
         client.stats()  # Connect before the measurement starts.
         return _time_calls(plan, lambda: client.submit(plan.type, plan.payload, priority=plan.priority))
 
 
 def read_singly(plan: LoadPlan) -> tuple[int, list[float]]:
+    """Read the same task repeatedly from one blocking client."""
     with Client(plan.address) as client:
         task = client.submit(plan.type, plan.payload)
         # `parts=0` omits large data such as the payload and the result.
@@ -107,6 +109,7 @@ def _time_calls(plan: LoadPlan, call: Callable[[], object]) -> tuple[int, list[f
 
 
 def submit_batches(plan: LoadPlan) -> tuple[int, list[float]]:
+    """Submit batches from one blocking client as fast as the broker responds."""
     times = []
     with Client(plan.address) as client:
         client.stats()  # Connect before the measurement starts.
@@ -155,6 +158,7 @@ def submit_singly_with_app(plan: LoadPlan) -> tuple[int, list[float]]:
 
 
 def feed_with_app(plan: LoadPlan) -> tuple[int, list[float]]:
+    """Submit batches of the ``@app.task`` function ``call``, limiting the backlog so that the workers set the pace."""
     text = plan.payload.decode()
     app.brokers = plan.address
     with app:
@@ -166,6 +170,7 @@ def build_specs(plan: LoadPlan) -> list[TaskSpec]:
 
 
 def count_pending(client: Client) -> int:
+    """Return the number of pending tasks in all queues."""
     return sum(queue.pending_total for queue in client.queues())
 
 

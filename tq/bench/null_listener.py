@@ -41,7 +41,11 @@ class NullListener:
         self._listener.close()
 
     def _serve(self) -> None:
-        """Apply the broker's handshake limits, with a token bucket for the rate of new connections."""
+        """Accept connections without processing them, and close each one once it sends data.
+
+        This applies the broker's handshake limits, so that a load generator behaves as it would against a broker. A
+        token bucket limits the rate of new connections. When too many are open, the oldest is closed.
+        """
         open_sockets: dict[socket.socket, None] = {}  # An ordered set, oldest first.
         tokens, refilled_s = float(limits.HANDSHAKES_MAX), time.monotonic()
         with selectors.DefaultSelector() as selector:

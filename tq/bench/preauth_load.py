@@ -74,6 +74,7 @@ class PreauthLoad:
         await _read_until_closed(stream)
 
     async def stall_handshake(self, stream: trio.SocketStream) -> None:
+        """Send only the first message of a TLS handshake, and wait for the broker to close the connection."""
         await stream.send_all(self._client_hello)
         await _read_until_closed(stream)
 
@@ -82,6 +83,7 @@ class PreauthLoad:
         await _read_until_closed(stream)
 
     async def guess_key(self, stream: trio.SocketStream) -> None:
+        """Complete the TLS handshake, present a random API key, and wait for the broker to close the connection."""
         tls_stream = trio.SSLStream(stream, self._context, https_compatible=True)
         hello = m.Hello(
             1, m.PROTOCOL_VERSION, m.PROTOCOL_VERSION, "guest", auth=["key", api_keys.new(self._random).text]
@@ -118,6 +120,7 @@ def main() -> None:
     options = parser.parse_args()
     raise_descriptor_limit()
     load = PreauthLoad(options.address)
+    # Tell the benchmark, which reads this process's output, that the load is starting.
     print(READY, flush=True)
     trio.run(load.run, options.kind, options.count, options.seconds)
 

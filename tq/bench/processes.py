@@ -289,6 +289,7 @@ class Sandbox:
     def process(
         self, name: str, argv: Sequence[str], path: Sequence[Path] = (), environ: Mapping[str, str] | None = None
     ) -> Process:
+        """Create an arbitrary process without starting it."""
         paths = os.pathsep.join([*map(str, path), *filter(None, [os.environ.get("PYTHONPATH")])])
         process = Process(name, argv, self.folder, {"PYTHONPATH": paths, **(environ or {})})
         self.processes.append(process)

@@ -42,6 +42,7 @@ def format_rows(measurements: Sequence[Measurement]) -> list[tuple[str, ...]]:
 
 
 def format_text(host: HostInfo, measurements: Sequence[Measurement]) -> str:
+    """Return the machine's description followed by the results as an aligned text table."""
     rows = [HEADER, *format_rows(measurements)]
     widths = [max(len(row[column]) for row in rows) for column in range(len(HEADER))]
     body = ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]

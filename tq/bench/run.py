@@ -95,6 +95,7 @@ def measure(
         for _ in range(rounds):
             round_results = []
             for measurement in SCENARIOS[name](scale):
+                # The field `others` is the CPU use of other processes during the measurement.
                 result = attrs.evolve(measurement, others=background.sample_percent())
                 round_results.append(result)
                 report_progress("  ".join(cell for cell in report.format_row(result) if cell))

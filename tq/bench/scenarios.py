@@ -110,7 +110,11 @@ Scenario = Callable[[Scale], Iterator[Measurement]]
 
 
 def measure_single_client(scale: Scale) -> Iterator[Measurement]:
-    """Measure sequential submissions and reads from one blocking client (scenario S1)."""
+    """Measure sequential submissions and reads from one blocking client (scenario S1).
+
+    "one", "reads" and "app-one" name the load generators. Each ``Measurement`` has the scenario, a label, the value,
+    its unit, the target or None, and whether higher or lower is better.
+    """
     with BenchCluster(scale.nodes) as cluster:
         (load,) = cluster.run_load("one", scale.seconds)
         syncs = cluster.describe_syncs()
@@ -279,6 +283,7 @@ def run_end_to_end(
     anonymous_mb = max(anonymous for anonymous, _resident in worker_memory_mb)
     loads = cluster.finish_load(generators, seconds)
     slowest = max(loads, key=lambda load: load.p99_ms)
+    # The CPU times are in the order of `pids`: the broker, the workers, and then the submitters.
     broker_us, *others_us = [cpu_s * 1e6 / completed for cpu_s in cpu_spent]
     workers_us, submitters_us = sum(others_us[:worker_count]), sum(others_us[worker_count:])
     return EndToEndResult(completed / elapsed_s, slowest, broker_us, workers_us, submitters_us, anonymous_mb)
@@ -536,6 +541,7 @@ def measure_apply(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_features(scale: Scale) -> Iterator[Measurement]:
+    """Measure the leader's CPU time per task for each task feature."""
     for label, cost_us in feature_costs.measure_costs(scale.feature_tasks):
         yield Measurement("features", label, cost_us, "µs", None, "lower", is_headline=True)
 
@@ -662,6 +668,7 @@ def measure_web_ui_load(scale: Scale) -> Iterator[Measurement]:
             "web-ui", [*TQ_COMMAND, "web", "--brokers", cluster.addresses, "--listen", address]
         )
         web_server.start()
+        # Remember the Raft term, to count the elections that happen during the load.
         term, page_summary = cluster.client.stats()["raft"]["term"], ""
         baseline_rates: list[float] = []
         rates_with_users: list[float] = []

@@ -150,9 +150,11 @@ class BenchCluster:
         return loads
 
     def _get_gate_path(self, name: str) -> Path:
+        """Return the file that tells the load generator ``name`` when to start."""
         return self.sandbox.folder / f"{name}.gate"
 
     def fill(self, count: int, type: str, priority: int = 150, batch: int = 1_000) -> None:
+        """Submit ``count`` tasks in batches."""
         payload = b"x" * 100
         for start in range(0, count, batch):
             self.client.submit_many(
@@ -219,5 +221,6 @@ class BenchCluster:
             time.sleep(SLOW_POLL_SECONDS)
 
     def describe_syncs(self) -> str:
+        """Describe the broker's recent disk sync latency."""
         raft = self.client.stats()["raft"]
         return f"disk sync p50 {raft['sync_p50_ms']:.2f} ms, p99 {raft['sync_p99_ms']:.2f} ms ({raft['sync_mode']})"
