@@ -77,6 +77,7 @@ def describe_invalid_origin(origin: str) -> str | None:
 
 
 def split_commas(text: str) -> list[str]:
+    """Split a comma-separated list, and drop whitespace and empty items."""
     return [part.strip() for part in text.split(",") if part.strip()]
 
 

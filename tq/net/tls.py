@@ -67,6 +67,7 @@ class TlsSocket(_SocketBase):
         return _receive(super().recv_into, buffer, nbytes, flags)
 
     def send(self, data: Any, flags: int = 0, *args: Any, **kwargs: Any) -> int:
+        """Send like a plain non-blocking socket, which raises BlockingIOError if it cannot accept data yet."""
         try:
             return super().send(data, flags, *args, **kwargs)  # gevent adds a timeout.
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
