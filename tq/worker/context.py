@@ -135,6 +135,7 @@ class Context(_Base):
         A step that a compensation calls has its own ID, so read the original ID in the compensation's function and pass
         it as an argument. A step that is called inside another step shares the outer step's ID.
         """
+        # Inside a step, this is a function that computes the step's ID. Otherwise it is None.
         step = CURRENT_STEP.get()
         return self.headers.get(STEP_HEADER, self.id) if step is None else str(uuid.UUID(bytes=step()))
 
@@ -280,6 +281,8 @@ else:
 
 
 class StreamPublisher(Protocol):
+    """Publishes the partial results of ``Context.stream``."""
+
     def publish(self, context: AttemptContext, part: Any) -> None: ...
 
 
@@ -352,6 +355,7 @@ def running_as_worker(is_active: Callable[[], bool] = lambda: True) -> Iterator[
 
 
 def is_worker() -> bool:
+    """Return whether the caller is inside an active ``running_as_worker`` block."""
     return any(is_active() for is_active in tuple(_worker_checks))
 
 

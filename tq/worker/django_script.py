@@ -22,6 +22,7 @@ ADVICE: Final = "For a Django project, pass `manage.py` instead of a module, as 
 
 
 def is_script(module: ModuleType) -> bool:
+    """Return whether a module is the ``manage.py`` of a Django project."""
     has_name = os.path.basename(getattr(module, "__file__", None) or "") == SCRIPT
     return has_name and "execute_from_command_line" in inspect.getsource(module)
 

@@ -52,6 +52,7 @@ def mirror_to(write: Callable[[int, str, int], None]) -> None:
 
 
 def current_task_fields() -> dict[str, str]:
+    """Return the fields that identify the current task, if there is one."""
     context = CURRENT.get(None)
     return {} if context is None else _task_fields(context)
 
@@ -111,6 +112,7 @@ def with_last_lines(context: AttemptContext, outcome: AttemptOutcome) -> Attempt
     if capture is None:
         return outcome
     report_dropped_lines(context)
+    # MISMATCHED is a failure that a worker with another version of the app might not have.
     if outcome.kind in (FAIL, MISMATCHED):
         failure = FailureBody.decode(outcome.body)
         failure = failure._replace(error=attach_log(failure.error, capture.lines()))
@@ -119,6 +121,7 @@ def with_last_lines(context: AttemptContext, outcome: AttemptOutcome) -> Attempt
 
 
 def warn_needs_upgrade(context: AttemptContext, error: NeedsUpgrade) -> None:
+    """Warn that a task was postponed because it needs a newer version of tq. ``error`` tells what to upgrade."""
     get_log().warning("task postponed until tq is upgraded", **_task_fields(context), reason=str(error))
 
 
@@ -139,6 +142,7 @@ def warn_unused_steps(context: AttemptContext) -> None:
 
 
 def warn_self_duplicate(context: AttemptContext) -> None:
+    """Warn that a task submitted a task with its own deduplication key, so the broker created no new task."""
     get_log().warning(
         "submission was dropped as a duplicate of the task that made it",
         **_task_fields(context),

@@ -20,7 +20,10 @@ class _State:
 
 
 def get_log() -> Any:
-    """Return the worker's own logger, which is fixed inside a ``pinned_logger`` block."""
+    """Return the worker's own logger.
+
+    Inside a ``pinned_logger`` block, this is a saved logger that the application's logging configuration cannot change.
+    """
     return _get_structlog_logger() if _State.log is None else _State.log
 
 

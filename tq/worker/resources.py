@@ -111,7 +111,11 @@ def plan_child_resources(handlers: Handlers, factories: Mapping[str, Factory]) -
 def _choose_locations(
     name: str, factory: Factory, requesters: list[Handler], default_executors: set[str]
 ) -> Iterable[Location]:
-    """Yield where one resource is created. Raises ``ConfigError`` if an ``async def`` factory has no single loop."""
+    """Yield where one resource is created, given the handlers that request it.
+
+    A ``def`` factory runs in the main process (``"process"``), in child processes (``"child"``), or in both. An ``async
+    def`` factory runs on the one event loop that its handlers use. Raises ``ConfigError`` if there is no such loop.
+    """
     if not is_async_factory(factory):
         executors = {requester.executor for requester in requesters}
         # The executor named "process" runs handlers in child processes. The location of that name is the main process.
@@ -188,7 +192,11 @@ def _create_lazy(name: str, factory: LazyFactory, stack: ExitStack) -> Any:
 async def create_async_resources(
     names: Iterable[str], factories: Mapping[str, Factory], stack: AsyncExitStack
 ) -> dict[str, Any]:
-    """Do the same as ``create_resources`` for ``async def`` factories. Close ``stack`` in the same loop task."""
+    """Call the named ``async def`` factories, and return their resources by name.
+
+    A generator factory yields its resource, and its remaining code is pushed onto ``stack`` as cleanup. Close ``stack``
+    in the same trio or asyncio task that called this function. Raises ``ResourceFailed`` if a factory raises.
+    """
     return {name: await _create_async(name, factories[name], stack) for name in names}
 
 

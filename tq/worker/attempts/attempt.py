@@ -83,10 +83,15 @@ class RunningAttempt:
 
     def running_steps(self) -> Sequence[tuple[str, int]]:
         """Return the name and monotonic start time of the oldest running steps. Safe to call from any thread."""
+        # An attempt in a child process reports its steps in ``child_steps``. Any other attempt has them in its context.
         return self.child_steps or list_running_steps(self.context)
 
     def last_lines(self) -> list[str]:
-        """Return the last lines that the attempt has logged so far."""
+        """Return the last lines that the attempt has logged so far.
+
+        An attempt in a child process supplies them through the ``read_lines`` callback. Any other attempt captures them
+        in its context.
+        """
         if self.read_lines is not None:
             return self.read_lines()
         capture = self.context.log_capture
@@ -128,7 +133,7 @@ it.
 
 
 def no_successor(_attempt: RunningAttempt) -> None:
-    """Do nothing. This is the executors' default ``TakeSuccessor``."""
+    """Return None, meaning that no task takes over the slot. This is the executors' default ``TakeSuccessor``."""
 
 
 class Executor(Protocol):

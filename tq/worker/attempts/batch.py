@@ -86,6 +86,7 @@ class BatchContext(AttemptContext):
 
 
 def create_batch(items: list[RunningAttempt]) -> RunningAttempt:
+    """Return the attempt that runs these items."""
     first = items[0]
     context = BatchContext([Item(item.payload, item.context) for item in items])
     batch = RunningAttempt(first.id, first.fence, b"", first.handler, context)

@@ -40,6 +40,7 @@ def save_checkpoint(context: AttemptState, data: bytes | None) -> None:
         waits = context.side_state.blocked_waits
         waits.append(wait)
         try:
+            # Each request gets a unique number. The channel calls `wait.resolve` when the broker has responded.
             channel.save_checkpoint(context, next(_request_numbers), raw, wait.resolve)
             wait.wait()
         finally:
@@ -78,6 +79,7 @@ def fetch_page(context: AttemptState, cursor: bytes, *, is_step_log: bool = Fals
 
 
 async def afetch_page(context: AttemptState, cursor: bytes, *, is_step_log: bool = False) -> Page:
+    """Fetch the next page of the task's dependency results or step history, without blocking the event loop."""
     assert context.channel is not None, "fetching another page requires a channel to the broker"
     # The response can arrive on another thread. `post` runs a function on this event loop from there.
     event, post = create_loop_event()
@@ -99,6 +101,7 @@ async def afetch_page(context: AttemptState, cursor: bytes, *, is_step_log: bool
 
 
 async def asave_checkpoint(context: AttemptState, data: bytes | None) -> None:
+    """Validate a checkpoint, send it to the broker, and wait on trio or asyncio until it is stored."""
     raw = _validate_checkpoint(data)
     channel = context.channel
     if channel is not None:
@@ -143,6 +146,7 @@ def create_loop_event() -> tuple[Any, Callable[[Callable[[], None]], object]]:
 
 
 def _validate_checkpoint(data: bytes | None) -> bytes | None:
+    """Return the checkpoint as bytes, or raise if it has the wrong type or size, or if this process is a fork."""
     if forks.is_forked():
         raise InvalidState(
             "cannot save a checkpoint from a process that a handler forked. Save it in the handler's own process."

@@ -26,6 +26,7 @@ def iter_pages(context: AttemptContext) -> Iterator[Rows]:
 
 
 async def aiter_pages(context: AttemptContext) -> AsyncIterator[Rows]:
+    """Yield all pages of dependency results without blocking the event loop. Fetched pages are not kept in memory."""
     inputs = context.inputs
     assert inputs is not None, "the task receives no results from dependencies"
     yield inputs.rows
@@ -36,6 +37,7 @@ async def aiter_pages(context: AttemptContext) -> AsyncIterator[Rows]:
 
 
 def _require_rows(page: Page, context: AttemptContext) -> tuple[Rows, bytes | None]:
+    """Return a page's rows and cursor. Raises ``StaleFence`` if it has no rows, because the attempt has ended."""
     rows, cursor = page
     if rows is None:
         raise StaleFence(
@@ -53,6 +55,7 @@ def fetch_all_inputs(context: AttemptContext) -> None:
 
 
 async def afetch_all_inputs(context: AttemptContext) -> None:
+    """Fetch the dependency results that did not arrive with the task, without blocking the event loop."""
     inputs = context.inputs
     if inputs is not None and inputs.cursor is not None:
         inputs.set_all_rows([row async for rows in aiter_pages(context) for row in rows])

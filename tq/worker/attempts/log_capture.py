@@ -67,6 +67,7 @@ class LogCapture:
         return list(self._last_lines)
 
     def take_dropped(self) -> int:
+        """Return how many lines were dropped since the last call."""
         count, self.dropped = self.dropped, 0
         return count
 

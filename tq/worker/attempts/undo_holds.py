@@ -106,6 +106,7 @@ class UndoHolds:
         self.renewal_ms = now_ms + self.registration.heartbeat_ms if holds and self.registration else None
 
     def take_messages(self, next_rid: Callable[[], int], session: bytes, now_ms: int) -> list[m.Message]:
+        """Return the requests to send now."""
         if not self.is_supported:  # The worker has reconnected to an older broker.
             self.requests.drop(lambda _hold: True)
         return [

@@ -22,6 +22,8 @@ SLACK_S: Final = 1.0  # How much later than its deadline a timer may have cancel
 
 
 class Expiry(enum.Enum):
+    """The result of an attempt to expire a timeout."""
+
     EXPIRED = enum.auto()
     REMOVED = enum.auto()  # Nothing will cancel the call.
     UNKNOWN = enum.auto()  # Something else may cancel the call.
@@ -41,10 +43,16 @@ def expired_timeout_depth() -> int | None:
 
 
 def expire_timeout(task: Any, context: object, cancellation: StepRecord, ended_s: Callable[[bytes], float]) -> Expiry:
-    """Expire the timeout that cancelled the call in which the trio or asyncio ``task`` is waiting again.
+    """During a replay, expire the timeout that cancelled a step or wait in an earlier run, instead of waiting for it.
 
-    ``context`` is the attempt's ``Context``, and ``cancellation`` is the earlier run's record. ``ended_s`` returns the
-    cluster time at which the step with a given key ended.
+    Args:
+        task: The trio or asyncio task that has made the same call again and is now waiting in it.
+        context: The current attempt's ``Context``.
+        cancellation: The earlier run's record of the cancellation.
+        ended_s: Returns the cluster time, in seconds, at which the step with a given key ended.
+
+    Returns:
+        Whether the timeout was expired, no longer exists in the code, or could not be identified.
     """
     # The earlier run found no expired timeout, so something else cancelled the call.
     if cancellation.timeout_depth == NOT_A_TIMEOUT:

@@ -44,6 +44,10 @@ def wait_until(step_log: StepLog, condition: Condition) -> None:
 
 
 async def await_until(step_log: StepLog, condition: Condition) -> None:
+    """Wait on trio or asyncio until the condition holds.
+
+    The condition is checked again whenever a step ends or a batch of step records is acknowledged.
+    """
     if condition():
         return
     event, post = create_loop_event()
@@ -66,6 +70,7 @@ def load_history(step_log: StepLog) -> None:
 
 
 async def aload_history(step_log: StepLog) -> None:
+    """Load the task's complete step history before its function starts, without blocking the event loop."""
     step_log.load_granted()
     while step_log.cursor is not None:
         step_log.load_page(*await afetch_page(step_log.context, step_log.cursor, is_step_log=True))
@@ -79,6 +84,7 @@ def flush(step_log: StepLog) -> None:
 
 
 async def aflush(step_log: StepLog) -> None:
+    """Wait until the broker has stored all queued step records. If it cannot store them, raise that error."""
     await await_until(step_log, step_log.writer.is_flushed)
     if step_log.writer.failure is not None:
         raise step_log.writer.failure
@@ -97,6 +103,7 @@ def finish_run(context: AttemptContext, step_log: StepLog, outcome: AttemptOutco
 
 
 async def afinish_run(context: AttemptContext, step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
+    """Close the step history after an ``async def`` function has finished, and return the attempt's final outcome."""
     _close(step_log, outcome)
     await await_until(step_log, step_log.is_idle)
     _record_end(context, step_log, outcome)
@@ -105,7 +112,11 @@ async def afinish_run(context: AttemptContext, step_log: StepLog, outcome: Attem
 
 
 def stopping_outcome(step_log: StepLog) -> AttemptOutcome:
-    """Return the outcome of a durable task that has paused or was suspended before its function finished."""
+    """Return the outcome to report for a durable task that tq has stopped before its function finished.
+
+    The outcome is PAUSE if the task's code no longer matches its step history. Otherwise the task was suspended, and
+    the outcome is WAIT, together with what the task is waiting for, or LIMITED if that includes a step's limits.
+    """
     if step_log.divergence is not None:
         return AttemptOutcome(PAUSE, step_log.divergence.to_body())
     suspension = step_log.waits.suspension
@@ -116,17 +127,27 @@ def stopping_outcome(step_log: StepLog) -> AttemptOutcome:
 
 
 def _close(step_log: StepLog, outcome: AttemptOutcome) -> None:
-    """Prevent further steps. If the function has returned, a branch that still tries one is logged as lost work."""
+    """Prevent further steps after the task function has ended.
+
+    The function may have returned while a coroutine or thread that it started (a branch) is still running. If such a
+    branch later tries to run a step or to wait, that work is lost, and a warning is logged. There is no warning if the
+    function failed, or if the task is being suspended or paused (``is_stopping``).
+    """
     has_returned = outcome.kind in (COMPLETE, CONTINUE, FOLLOW)  # FOLLOW means that the function returned a workflow.
     step_log.waits.reports_dropped_branch = has_returned and not step_log.is_stopping
     step_log.close()
 
 
 def _record_end(context: AttemptContext, step_log: StepLog, outcome: AttemptOutcome) -> None:
-    """Append the final records after the task function has ended, such as its skipped steps and unhandled errors."""
+    """Append the final records after the task function has ended, such as its skipped steps and unhandled errors.
+
+    One record lists the steps of earlier attempts that the function did not call, so that later attempts need not call
+    them either.
+    """
     kind, body = outcome
     if context.codec is None:  # The codec is set just before the function is called, so it was never called.
         return
+    # This is an ordinary ``@app.task`` that uses steps, so advise the user to declare it with ``@app.durable_task``.
     if not step_log.requires_full_replay and is_worker():
         recommend_durable_task(context)
     if not step_log.is_dry_run:

@@ -38,6 +38,7 @@ class HistorySize(NamedTuple):
 
 
 def add_row(size: HistorySize, row: bytes) -> HistorySize:
+    """Return the size of a history after one more encoded record."""
     has_compensation = row[KIND_OFFSET] == Kind.BEGUN
     return HistorySize(size.records + 1, size.size_bytes + len(row), size.compensations + has_compensation)
 

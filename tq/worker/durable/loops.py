@@ -106,6 +106,7 @@ class _AsyncioLoop:
         return running_loop() is self._loop
 
     def is_alone(self) -> bool:
+        """Return whether no other coroutine of this task function is ready to run, or False if that is unknown."""
         if not self._shows_ready:
             return False
         context = self._context
@@ -119,16 +120,19 @@ class _AsyncioLoop:
         return event
 
     def when_blocked(self, callback: Callback) -> None:
+        """Call ``callback`` once no coroutine of the function is ready, or after a limited number of iterations."""
         iterations = BUSY_TURNS_MAX if self._shows_ready else OPAQUE_TURNS
         self._loop.call_soon(self._check, callback, iterations, context=self._variables)
 
     def _check(self, callback: Callback, iterations_left: int) -> None:
+        """Call ``callback`` once no coroutine is ready, or after ``iterations_left``, because one may never block."""
         if iterations_left <= 1 or self.is_alone():
             callback()
         else:
             self._loop.call_soon(self._check, callback, iterations_left - 1, context=self._variables)
 
     def set_timer(self, seconds: float, callback: Callback) -> None:
+        """Call ``callback`` after a delay. This replaces the previous timer."""
         # Closing only cancels the previous timer.
         self.close()
         self._timer = self._loop.call_later(seconds, callback, context=self._variables)
@@ -195,6 +199,7 @@ class _TrioLoop:
         return event
 
     def when_blocked(self, callback: Callback) -> None:
+        """Call ``callback`` from a background trio task, once none of the function's trio tasks is ready to run."""
         self._trio.lowlevel.spawn_system_task(self._wait_until_blocked, callback, self._watch())
 
     def _watch(self) -> bool:
@@ -213,7 +218,10 @@ class _TrioLoop:
         return True
 
     async def _wait_until_blocked(self, callback: Callback, is_newly_watched: bool) -> None:
-        """Let other trio tasks run until none of this function's tasks is ready, and then call ``callback``."""
+        """Let other trio tasks run until none of this function's tasks is ready, and then call ``callback``.
+
+        The wait also ends if ``close`` has stopped the tracking. A task may never block, so the iterations are limited.
+        """
         if is_newly_watched:  # The instrument has missed the tasks that were already ready, so let them run first.
             await self._trio.lowlevel.checkpoint()
         for _ in range(BUSY_TURNS_MAX):
@@ -223,6 +231,8 @@ class _TrioLoop:
         callback()
 
     def set_timer(self, seconds: float, callback: Callback) -> None:
+        """Call ``callback`` after a delay, from a trio system task. This cancels the previous timer."""
+
         async def wait(scope: Any) -> None:
             with scope:
                 await self._trio.sleep(seconds)

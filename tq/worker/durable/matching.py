@@ -70,6 +70,11 @@ class Matcher:
     """Pairs the steps, sleeps and waits of one replay with the history entries of one attempt."""
 
     def __init__(self, history: History, attempt_history: AttemptHistory) -> None:
+        """Index the history entries of one attempt.
+
+        A replay must make the call of each *required* entry. The *reusable* entries are from failed attempts, and a
+        replay may use their results but does not have to.
+        """
         self._history = history
         self._attempt_history = attempt_history
         # Every entry that a call can match, by key.
@@ -171,7 +176,7 @@ class Matcher:
         """Match the oldest unmatched entry to a call that has only moved within the function, and return that call.
 
         A call's key can depend on the step before it, so it changes if the code puts another step there. Return None
-        unless exactly one of the ``held`` calls is otherwise equal to the recorded call.
+        unless exactly one of the ``held`` calls, which await a match, is otherwise equal to the recorded call.
         """
         call = self.find_same_call(held)
         if call is not None:
@@ -221,6 +226,7 @@ class Matcher:
                     call.resolution = permission_row
                     history.use_run_permission(permission_row)
                     return call
+            # `assigned_calls` maps an entry's row number to the name of the call that is to receive its outcome.
             calls = [call for call in new_calls if call.name == history.assigned_calls.get(entry.number)]
             # A submission's compensations are stored before the submission itself, so the task pauses at one of them.
             assigned = self._entries.get(entry.step.part_of, entry)
@@ -266,6 +272,7 @@ class Matcher:
             entry.step
             for key, entry in self._attempt_history.required.items()
             if key not in self._matched
+            # CUT is the record of a cancelled call.
             and entry.step.kind is not Kind.CUT
             and entry.number not in self._history.skipped_rows
         ]

@@ -59,6 +59,11 @@ class PendingErrors:
         return iter(self._clues)
 
     def append(self, pending: PendingError) -> None:
+        """Add an error, and index it under its clues.
+
+        On trio, those are the failed task and its enclosing nurseries. Otherwise, they are the failed branch, its
+        ancestors, the tasks that await it, and the frames in the traceback.
+        """
         self._clues[pending] = set()
         task = pending.branch.task
         if hasattr(task, "parent_nursery"):  # Only trio tasks have this attribute.
@@ -79,6 +84,7 @@ class PendingErrors:
         self._list_by_traceback(pending)
 
     def remove(self, pending: PendingError) -> None:
+        """Remove a handled error from every index key (clue) under which it is listed."""
         self._tracebacks.pop(pending, None)
         for clue in self._clues.pop(pending):
             self._by_clue[clue].remove(pending)
@@ -99,6 +105,7 @@ class PendingErrors:
             self._list_by_traceback(pending)
         candidates = {pending for clue in self._clues_of(branch) for pending in self._by_clue.get(clue, ())}
         seen = errors_seen_by(branch, sorted(candidates, key=lambda pending: pending.sequence))
+        # If the caller has seen a cancellation, any of the errors may have caused it, so all of them count as seen.
         return list(self) if any(pending.is_cancelled for pending in seen) else seen
 
     def _list_under(self, pending: PendingError, clue: Hashable) -> None:
@@ -110,6 +117,7 @@ class PendingErrors:
 
         Code that runs in one of those frames may have caught the error.
         """
+        # Raising the error again replaces its traceback. Keep this one, so that such a change can be detected.
         self._tracebacks[pending] = pending.error.__traceback__
         for frame in traceback_frames(pending.error):
             self._list_under(pending, frame)
@@ -136,6 +144,7 @@ class PendingErrors:
                 for tasks in self._snapshots_by_waiter.get(waiter, ()):
                     if branch.task not in tasks and find_starter(waiting_tasks, tasks) is waiter:
                         yield waiter, tasks
+        # Each snapshot holds the tasks that existed when an error was raised. A task outside it started later.
         self._task_snapshots = {tasks for tasks in self._task_snapshots if tasks in self._by_clue}
         yield from [tasks for tasks in self._task_snapshots if branch.task not in tasks]
         # A thread counts as the task that started it.

@@ -46,7 +46,10 @@ def check_failed_attempts(step_log: StepLog, function: Callable[[], object]) -> 
 
 
 async def acheck_failed_attempts(step_log: StepLog, function: Callable[[], Awaitable[object]]) -> None:
-    """Do the same as ``check_failed_attempts`` for an ``async def`` function, in one loop task per replay."""
+    """Do the same as ``check_failed_attempts`` for an ``async def`` function, in one loop task per replay.
+
+    Each replay is cancelled once every record is matched.
+    """
 
     async def run(sequencer: Sequencer) -> None:
         enter_function()  # The replay must not inherit the caller's current step.
@@ -74,7 +77,7 @@ async def acheck_failed_attempts(step_log: StepLog, function: Callable[[], Await
 
 
 def _begin_retry(step_log: StepLog) -> None:
-    """Raise ``Stopped`` if the task was paused, suspended or cancelled during the check."""
+    """Prepare for the real retry. Raises ``Stopped`` if the task was paused, suspended or cancelled meanwhile."""
     if step_log.is_stopping or step_log.context.cancelled:
         raise Stopped
     step_log.begin_replay()

@@ -113,6 +113,7 @@ def stop_capturing() -> None:
 
 
 def has_own_filters(handler: logging.Handler) -> bool:
+    """Return whether the host has added a filter to a handler."""
     return any(not isinstance(each, _Capture) for each in handler.filters)
 
 

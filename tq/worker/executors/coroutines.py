@@ -63,6 +63,7 @@ class TrioExecutor:
         self._is_waking = False  # A runner has been woken and will check the queue.
 
     def start(self, attempt: RunningAttempt) -> None:
+        """Queue an attempt and wake a runner for it, unless a runner has already been woken and will find it."""
         self._queue.append(attempt)
         if not self._is_waking:
             self._wake_runner()
@@ -130,7 +131,10 @@ class TrioExecutor:
             await trio.lowlevel.wait_task_rescheduled(abort)
 
     async def _run_batch(self, now_s: Callable[[], float]) -> bool:
-        """Call ``_run_in_scope``. If trio raises, finish the running attempt before the error propagates."""
+        """Run queued attempts, and return whether this runner can be reused.
+
+        If trio raises, the running attempt is finished before the error propagates.
+        """
         current: list[RunningAttempt | None] = [None]
         try:
             return await self._run_in_scope(now_s, current)

@@ -71,6 +71,7 @@ def cancel_interrupt(thread_id: int) -> None:
 
 
 def interrupt_count() -> int:
+    """Return how many threads have been interrupted in this process."""
     return _State.count
 
 

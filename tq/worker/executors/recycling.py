@@ -66,4 +66,5 @@ class RecyclingBudget:
 
 
 def _apply_jitter(limit: int | None, random: Random) -> int | None:
+    """Lower a limit by a random amount of up to 10%, so that processes do not all restart at the same time."""
     return None if limit is None else limit - random.below(limit // JITTER_DIVISOR + 1)

@@ -38,9 +38,10 @@ class RingWriter:
         self._sequence = count()
 
     def write(self, fence: int, line: str, dropped: int) -> None:
-        """Write a line over the oldest slot. ``dropped`` counts the attempt's lines that the rate limit has dropped.
+        """Write a log line over the oldest slot of the ring, with a checksum that reveals a partial write.
 
-        A process that a handler forked writes nothing, because it would overwrite the slots of its parent.
+        The fencing token ``fence`` identifies the attempt, and ``dropped`` counts its lines that the log rate limit has
+        dropped. A process that a handler forked writes nothing, because it would overwrite the slots of its parent.
         """
         if forks.is_forked():
             return

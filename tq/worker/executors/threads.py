@@ -120,6 +120,7 @@ class HandlerThread(threading.Thread):
         self._is_interrupted = False
 
     def run(self) -> None:
+        """Run attempts from the inbox until it yields None. A prefetched successor bypasses the inbox."""
         attempt = self.inbox.get()
         while attempt is not None:
             outcome = STOPPED_OUTCOME

@@ -23,6 +23,7 @@ class WorkerHealth:
     is_out_of_memory: Callable[[], bool] = lambda: False
 
     def find_liveness_problem(self) -> str | None:
+        """Return why the worker needs a restart, or None if it does not."""
         for loop in self.watchdog.loops:
             if loop.stalled_ms >= BLOCKED_UNHEALTHY_MS and not loop.is_tolerated:
                 return loop.describe_blocking()

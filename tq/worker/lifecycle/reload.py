@@ -114,7 +114,10 @@ class ChangeDetector:
         return self._changed_path
 
     def _scan(self) -> Iterator[tuple[str, Fingerprint]]:
-        """Yield each watched path with its fingerprint. A file stays watched even if ``_files`` stops returning it."""
+        """Yield each watched path with its fingerprint. A file stays watched even if ``_files`` stops returning it.
+
+        A file's fingerprint is its modification time and size. A directory's is the set of its Python files.
+        """
         for path in self._files() | self._fingerprints.keys() - set(self._directories):
             yield path, file_fingerprint(path)
         for directory in self._directories:

@@ -113,6 +113,7 @@ class Roster:
         return self._statuses[self._row] == Status.SERVING or not self.has_other(Status.SERVING)
 
     def available_slots(self, concurrency: int) -> int:
+        """Return how many slots this process may use."""
         if self.has_other(Status.SERVING):
             return 0
         return max(0, concurrency - sum(self._busy_slots[row] for row in self._other_rows()))

@@ -44,6 +44,7 @@ class ShutdownSignals:
         self._previous_handlers: list[tuple[int, Any]] = []
 
     def __enter__(self) -> Self:
+        """Install the shutdown handlers, and ignore timer signals that would otherwise terminate the process."""
         self._previous_handlers = [(number, signal.signal(number, self._on_signal)) for number in SHUTDOWN_SIGNALS]
         for number in TIMER_SIGNALS:
             if signal.getsignal(number) == signal.SIG_DFL:
@@ -60,10 +61,12 @@ class ShutdownSignals:
         return any(signal.getsignal(number) != self._on_signal for number in SHUTDOWN_SIGNALS)
 
     def reinstall(self) -> None:
+        """Install the shutdown signal handlers again, after a task has replaced them with its own."""
         for number in SHUTDOWN_SIGNALS:
             signal.signal(number, self._on_signal)
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
+        """Start a graceful shutdown on the first signal, and stop immediately on a later one."""
         if number == signal.SIGHUP and self._count:
             return  # Both the kernel and the shell send SIGHUP when a terminal closes, so a repeat is not urgent.
         if number == signal.SIGTERM:

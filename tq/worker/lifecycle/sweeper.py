@@ -55,6 +55,7 @@ def list_members(groups: Collection[int]) -> dict[int, int]:
 
 
 def find_running(scope: Scope) -> set[int]:
+    """Return the subprocesses that have not exited."""
     members = list_members({scope.worker_group, *scope.child_groups})
     return {pid for pid in members if _is_subprocess(pid, members, scope) and is_running(pid)}
 

@@ -81,6 +81,7 @@ class WatchedLoop:
         return self.blocked_ms - self.earlier_turns_ms
 
     def pong(self) -> None:
+        """Answer the watchdog's ping. This runs on the watched loop, which proves that the loop is not blocked."""
         self.is_pinged = False
 
     def describe_blocking(self) -> str:
@@ -131,9 +132,14 @@ class Watchdog(threading.Thread):
         self._commands.put(drain_ms)
 
     def stop(self) -> None:
+        """Ask the watchdog thread to end."""
         self._commands.put(None)
 
     def run(self) -> None:
+        """Check the event loops every ``POLL_S`` until stopped.
+
+        A command is either None, which stops this thread, or the duration of a graceful shutdown that has begun.
+        """
         while True:
             try:
                 drain_ms = self._commands.get(timeout=POLL_S)
@@ -148,7 +154,11 @@ class Watchdog(threading.Thread):
                 self._on_status_change()
 
     def poll(self) -> bool:
-        """Ping the loops, and react to unanswered pings. Return True after calling ``on_blocked_after_drain``."""
+        """Ping the event loops, and react to each loop that has not answered its ping in time.
+
+        If the time for a graceful shutdown is up and the worker's own loop is still blocked, call
+        ``on_blocked_after_drain`` and return True. Otherwise return False.
+        """
         now_ms = self._clock.monotonic_ms()
         elapsed_ms, self._polled_ms = min(now_ms - self._polled_ms, POLL_MS_MAX), now_ms
         is_drain_over = self._drain_deadline_ms is not None and now_ms >= self._drain_deadline_ms

@@ -45,6 +45,7 @@ class ProcessFiles:
 
     def collect(self) -> Iterable[Metric]:
         """Return the metrics of all running and exited processes, combined. Corrupt files are left out."""
+        # First merge the files of exited processes, so that they do not accumulate.
         self.compact()
         with self._lock:
             paths = [path for path in self._directory.glob("*.db") if _has_content(path)]
@@ -57,6 +58,7 @@ class ProcessFiles:
         """Move the values of exited processes into the combined files, and delete those processes' files."""
         with self._lock:
             for path in list(self._directory.glob("*.db")):
+                # Each file is named KIND_PID.db. A combined file has a word instead of the PID.
                 kind, _, pid = path.stem.rpartition("_")
                 if pid.isdigit() and not psutil.pid_exists(int(pid)):
                     # The other kinds are gauges whose values end with their process.
@@ -96,6 +98,7 @@ def _add_values(source: Path, combined: Path, kind: str) -> None:
         for key, value, set_at, _position in file.read_all_values_from_file(str(source)):
             if key in stored:
                 stored_value, stored_at = stored[key]
+                # This kind of gauge keeps the value that was set last, so an older one is ignored.
                 if kind == MOST_RECENT and set_at <= stored_at:
                     continue
                 value = COMBINE_BY_KIND[kind](stored_value, value)

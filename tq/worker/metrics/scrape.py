@@ -58,6 +58,8 @@ class Scrape:
         """Yield a copy of the family with the requested samples, unless the request excludes all of them."""
         names = self._sample_names
         selected = copy(family)
+        # `names` is None if all samples are requested. A label with invalid Unicode is escaped, so that it cannot make
+        # the response fail.
         selected.samples = [_make_encodable(each) for each in family.samples if names is None or each.name in names]
         if selected.samples or names is None:
             yield selected

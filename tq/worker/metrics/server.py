@@ -169,12 +169,14 @@ class MetricsServer(socketserver.ThreadingTCPServer):
             raise
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
+        """Serve one connection on its own thread, and then free its slot among the ``CONNECTIONS_MAX`` connections."""
         try:
             super().process_request_thread(request, client_address)
         finally:
             self._free_connections.release()
 
     def shutdown_request(self, request: Any) -> None:
+        """Close a connection, and remove it from the list of open connections from which the oldest is evicted."""
         with self._connections_lock:
             if request in self._connections:
                 self._connections.remove(request)

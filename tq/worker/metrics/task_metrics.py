@@ -83,6 +83,7 @@ class TaskMetrics:
         self._waits: defaultdict[Labels, Durations] = defaultdict(Durations)  # By queue.
 
     def on_granted(self, attempt: RunningAttempt, wait_ms: int) -> None:
+        """Record how long a task had waited in its queue before the broker assigned it to this worker."""
         # The key is a tuple of label values, and the queue is the only label.
         self._waits[attempt.context.queue,].observe(wait_ms)
 
@@ -91,6 +92,7 @@ class TaskMetrics:
         if kind == UNSTARTED:
             return
         labels = attempt.context.queue, attempt.context.type
+        # Limit the number of time series, by recording further combinations of queue and type as "(other)".
         if labels not in self._attempts:
             if len(self._attempts) >= LABEL_SETS_MAX:
                 labels = OTHER_LABELS

@@ -21,6 +21,7 @@ EXIT_FUNCTIONS: Final = ("_exit", "abort", "execv", "execve")  # The other ``os.
 
 @contextmanager
 def guard_exit_calls() -> Iterator[None]:
+    """Replace the exit functions of ``os`` with guarded versions for the duration of the block."""
     originals = {name: getattr(os, name) for name in EXIT_FUNCTIONS}
     for name, original in originals.items():
         setattr(os, name, _guard(name, original))
@@ -35,6 +36,8 @@ def _guard(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(original)
     def call(*arguments: Any, **keywords: Any) -> Any:
+        # A process that a handler has forked may exit freely. So may code outside any handler, which has no ``CURRENT``
+        # task.
         if forks.is_forked() or CURRENT.get(None) is None:
             return original(*arguments, **keywords)
         raise SystemExit(

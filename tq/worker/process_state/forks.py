@@ -39,6 +39,8 @@ FORKED_LOOP_MESSAGE: Final = (
 
 
 class Closable(Protocol):
+    """An object, such as a socket, that a forked process must close."""
+
     def close(self) -> None: ...
 
 
@@ -115,6 +117,7 @@ def _unblock_signals() -> None:
 
 
 def _after_fork_in_child() -> None:
+    """Detach a newly forked process from the worker, so that it cannot report outcomes or run other tasks."""
     for closable in list(_State.closables):
         closable.close()
     if _State.is_host_fork is not None and _State.is_host_fork():

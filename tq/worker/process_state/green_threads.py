@@ -34,6 +34,7 @@ def describe_green_patches() -> str | None:
 
 
 def reject_green_patches() -> None:
+    """Raise ``ConfigError`` if this process has harmful patches."""
     if (problem := describe_green_patches()) is not None:
         raise ConfigError(problem)
 

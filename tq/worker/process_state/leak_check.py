@@ -62,7 +62,11 @@ class LeakMonitor:
         self._log = get_log()
 
     def measure(self) -> dict[str, int]:
-        """Count threads and open descriptors. A warning raises its threshold, so it repeats only if the leak grows."""
+        """Return the numbers of threads and open descriptors, and log a warning if one of them suggests a leak.
+
+        The lowest free descriptor serves as a cheap estimate of how many are open. After a warning, its threshold is
+        raised, so that the warning repeats only if the leak grows.
+        """
         threads, descriptors = threading.active_count(), lowest_free_fd()
         if threads > self._threads_max:
             self._threads_max = 2 * threads

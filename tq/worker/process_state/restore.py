@@ -136,7 +136,10 @@ class ChildProcessState(ProcessState):
         self._fd_backups = [_back_up_fd(number) for number in range(len(STREAMS))]
 
     def restore(self) -> None:
-        """Undo the last task's changes to this process. Resource limits are restored separately, and earlier."""
+        """Undo the last task's changes to this process. Resource limits are restored separately, and earlier.
+
+        Warning filters are reset only if the task added one that turns warnings into errors.
+        """
         if self.directory is not None and _current_directory() != self.directory:
             _try_chdir(self.directory)
         os.umask(self.umask)

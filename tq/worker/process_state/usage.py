@@ -110,6 +110,7 @@ class UsageReporter:
             "uptime_ms": self._clock.monotonic_ms() - self._started_ms,
             "slots": self._slots,
             **self._versions,
+            # A background thread looks up tq's source revision, so this waits briefly for the result.
             "revision": self._revision(REVISION_WAIT_S),
             "running": len(running),
             "stuck": sum(1 for attempt in running if attempt.is_abandoned),

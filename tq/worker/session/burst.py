@@ -92,6 +92,7 @@ class Burst:
             )
 
     def take_messages(self, next_rid: Callable[[], int], session: bytes, now_ms: int) -> list[m.Message]:
+        """Return the next poll, if it is due."""
         if self._idle_since_ms is None or self._rid is not None or now_ms < self._poll_ms:
             return []
         if self._check_outbox is not None and self._outbox is None:

@@ -28,6 +28,7 @@ class QueueNameChecker:
     """
 
     def __init__(self, explicit_queues: Sequence[str], app_queues: Iterable[str]) -> None:
+        """Prepare to check the names from ``--queues`` (``explicit_queues``) that no task of the app declares."""
         self._app_queues = {DEFAULT_QUEUE, *app_queues}
         self._unchecked = [name for name in explicit_queues if name not in self._app_queues]
         self._rid = 0  # The request ID of the latest query, by which its reply is recognized.
