@@ -35,6 +35,7 @@ sanitize_json: Final = escape_json_controls
 
 
 def _replace_unencodable(error: UnicodeError) -> tuple[str | bytes, int]:
+    """Replace characters that the output encoding lacks. This is a codec error handler."""
     assert isinstance(error, UnicodeEncodeError)
     unencodable = error.object[error.start : error.end]
     return "".join(
@@ -90,6 +91,7 @@ def echo_advice(text: str) -> None:
 
 
 def uses_embedded_queue() -> bool:
+    """Return whether the running command's address is that of an embedded queue."""
     from tq.protocol.addresses import is_embedded  # `tq --help` must not load the protocol.
 
     return is_embedded(BROKERS.get())
@@ -113,6 +115,7 @@ def echo_bytes(data: bytes) -> None:
 
 
 def can_encode(text: str) -> bool:
+    """Return whether the encoding of standard output supports every character in ``text``."""
     try:
         text.encode(sys.stdout.encoding or "utf-8")
     except UnicodeEncodeError:

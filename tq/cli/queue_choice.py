@@ -30,7 +30,8 @@ def choose_queue(client: Client, type: str, queue: str | None, *, can_reroute: b
     """Choose the queue for ``tq submit``. A ``queue`` that the user requested is always used.
 
     Otherwise, if no connected worker takes this task type from the default queue, ``can_reroute`` permits choosing a
-    queue that such workers do use. If the workers cannot be listed, there is no rerouting and no notice.
+    queue that such workers do use. If no worker will take the task, the notice warns that it will stay pending. If the
+    workers cannot be listed, there is no rerouting and no notice.
     """
     chosen = queue or DEFAULT_QUEUE
     try:
@@ -63,6 +64,7 @@ def choose_queue(client: Client, type: str, queue: str | None, *, can_reroute: b
 
 
 def _find_recent_queue(client: Client, type: str, served_queues: list[str]) -> str:
+    """Return the queue of the type's newest task if it is in ``served_queues``, and otherwise the first of those."""
     try:
         newest = [info.queue for info in client.list(type=type, limit=1, timeout=LOOKUP_TIMEOUT_S).tasks]
     except TqError:

@@ -82,10 +82,13 @@ def _parse_time(option: str, text: str, duration_text: str, now: float, hint: st
 
     Raises ``BadParameter`` for ``option``, with ``hint`` as advice.
     """
+    # A date without separators, such as 20261126, must not be read as a number of seconds.
     number = None if _COMPACT_DATE.fullmatch(text.strip()) else parse_seconds(duration_text)
+    # A small number is a duration relative to now.
     if number is not None and number < EPOCH_MIN:
         clarify_minutes(option, text)
         return now - number if is_past else now + number
+    # A larger number is a Unix timestamp, and its size shows whether it is in seconds or milliseconds.
     if number is not None and number < EPOCH_MS_MAX:
         return number / 1000 if number >= EPOCH_MS_MIN else number
     try:

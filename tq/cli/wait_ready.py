@@ -75,8 +75,9 @@ def wait_until_ready(
 ) -> tuple[ClusterStatus | None, str]:
     """Poll the cluster's status until ``check`` reports that the cluster is ready, or until ``timeout_s`` has elapsed.
 
-    After ``progress_delay_s``, each new reason is printed. With ``waits_for_copies``, the timeout starts again whenever
-    a node makes progress in copying the cluster's data.
+    ``check`` receives the status and the number of log entries committed since the previous poll. It returns the reason
+    why the cluster is not ready, or an empty string. After ``progress_delay_s``, each new reason is printed. With
+    ``waits_for_copies``, the timeout starts again whenever a node makes progress in copying the cluster's data.
 
     Return the last status and the last reason. The status is None if no broker ever responded.
     """

@@ -33,6 +33,8 @@ LEADER: Final = "leader"
 
 @attrs.frozen
 class NodeAddresses:
+    """A broker's name and its addresses for clients, metrics, peers (in a cluster) and the web UI."""
+
     listen: str
     metrics: str
     peer: str = ""
@@ -130,7 +132,11 @@ class PortReservations:
         raise ConfigError(f"cannot find a free port on {HOST}. Choose an address with `--listen HOST:PORT`.")
 
     def _reserve(self, port: int) -> bool:
-        """Reserve a port, and return False if another ``tq dev`` has already reserved it."""
+        """Reserve a port against other ``tq dev`` processes, and return False if one of them has already reserved it.
+
+        The reservation is a socket bound to the same port on ``RESERVATION_HOST``. That address differs from the
+        broker's, so the broker can still listen on the port.
+        """
         holder = socket.socket()
         self._sockets.append(holder)
         try:

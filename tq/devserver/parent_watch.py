@@ -29,6 +29,7 @@ def bootstrap_code(pipe_fd: int) -> str:
 
 
 def watch_parent(pipe_fd: int) -> None:
+    """Start a thread that terminates this process when the pipe closes."""
     threading.Thread(target=_terminate_on_parent_exit, args=(pipe_fd,), name="tq-dev-parent", daemon=True).start()
 
 

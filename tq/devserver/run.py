@@ -143,7 +143,8 @@ async def _serve(
 ) -> int:
     """Start the brokers and then the worker, wait for a signal or an unexpected exit, and stop them again.
 
-    With several brokers, this also serves the control socket for ``tq dev --kill`` and ``tq dev --start``.
+    Return the command's exit code. With several brokers, this also serves the control socket for ``tq dev --kill`` and
+    ``tq dev --start``.
     """
     shutdown = Shutdown()
 
@@ -174,6 +175,7 @@ async def _serve(
                     nursery.start_soon(
                         control_socket.serve, port, partial(brokers.handle_command, nursery), partial(print_line, "dev")
                     )
+                # Print each task as it finishes, until the returned function is called.
                 stop_following_tasks = hooks.follow_tasks(_join_addresses(nodes))
                 await worker.start(nursery)
                 await shutdown.requested.wait()
@@ -209,6 +211,7 @@ def _join_addresses(nodes: Sequence[NodeAddresses]) -> str:
 
 
 def worker_command(options: DevOptions, nodes: Sequence[NodeAddresses]) -> list[str]:
+    """Return the arguments of the ``tq worker`` command that ``tq dev`` runs."""
     command = [
         "worker",
         options.module,

@@ -158,6 +158,7 @@ def import_certificate_authority() -> ModuleType:
 
 def _check_name(option: str, name: str) -> None:
     completion.check_name(option, name)
+    # The call above applies the general limit for names. Certificates have a limit of their own.
     if len(name) > NAME_CHARS_MAX:
         raise typer.BadParameter(
             f"the name has {len(name)} characters, but the maximum is {NAME_CHARS_MAX}", param_hint=option
@@ -165,6 +166,7 @@ def _check_name(option: str, name: str) -> None:
 
 
 def check_host(host: str) -> None:
+    """Raise ``BadParameter`` unless ``host`` is a host name or an IP address without a port."""
     from tq.config import parse_address
 
     try:

@@ -61,6 +61,7 @@ REACHABILITY_TIMEOUT_S: Final = 15.0
 """How long the cluster may take to find that a node is unreachable. An attempt takes 5 s if packets are dropped."""
 
 Plan = dict[str, Any]
+"""The cluster's members, and the remaining steps of a membership change."""
 
 
 @reports_errors
@@ -299,7 +300,10 @@ class MembershipCommand:
     def wait_until(
         self, is_done: Callable[[Plan, ClusterStatus], bool], *, repairing: str | None = None
     ) -> tuple[Plan, ClusterStatus]:
-        """Poll the cluster and print the progress until ``is_done``. Ctrl-C exits, but does not stop the change."""
+        """Poll the cluster and print the progress until ``is_done``, and return the final plan and status.
+
+        Ctrl-C exits the command, but does not stop the change.
+        """
         report_at = self._env.now() + 2 * POLL_INTERVAL_S
         self._required_index = None
         try:
@@ -321,6 +325,7 @@ class MembershipCommand:
             fail("the cluster continues the change. `tq cluster-status` shows its progress", EXIT_INTERRUPTED)
 
     def _fetch_status(self) -> ClusterStatus:
+        """Fetch the cluster's status, and fill in any fields that older brokers omit."""
         status = normalize_status(self._client.cluster_status())
         self._commit_index = max([self._commit_index, *(node["commit"] or 0 for node in status["nodes"])])
         return status
@@ -376,6 +381,7 @@ def _fail_unreported(name: str) -> NoReturn:
 
 
 def _list_leaving(status: ClusterStatus) -> list[str]:
+    """Return the IDs of the members that are being removed. ``standing`` is a node's membership status."""
     return [node["id"] for node in status["nodes"] if node["standing"] == MembershipStatus.LEAVES]
 
 
@@ -492,6 +498,7 @@ def _count_tolerated_failures(voters: list[str], down: Collection[str]) -> int:
 
 
 def _format_role(names: list[str], noun: str) -> str:
+    """Return "is a NOUN" or "are NOUNs", to follow a list of ``names``."""
     return f"is a {noun}" if len(names) == 1 else f"are {noun}s"
 
 

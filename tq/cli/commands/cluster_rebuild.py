@@ -70,7 +70,7 @@ def rebuild(
             return
         brokers = brokers or use_node_credentials(get_env(context), settings, [peer.client for peer in others])
         with connect(context, CommonOptions(brokers, verbose=verbose, timeout=timeout)) as client:
-            client.replace_node(node, None)  # Without an incarnation, this only checks that a rebuild is possible.
+            client.replace_node(node, None)  # Without a data directory ID, this only checks that a rebuild is possible.
             confirm(
                 context,
                 yes,

@@ -213,6 +213,7 @@ class RollingRestart:
         builds = {node["id"]: _format_build(node) for node in self.status["nodes"]}
 
         def is_remaining(node: NodeStatus) -> bool:
+            """Return whether a node needs a restart: it was selected, or else it is reachable and not yet upgraded."""
             if self.selected_ids:
                 return node["id"] in self.selected_ids
             if not node["reachable"]:

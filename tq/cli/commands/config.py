@@ -172,6 +172,7 @@ def _init_local_nodes(folder: Path, nodes: int, name: str) -> None:
 
 
 def _parse_machine(text: str) -> Machine:
+    """Parse ``HOST``, ``HOST:PORT`` or ``[IPV6]:PORT``."""
     from tq.cli.commands import certs
     from tq.cli.commands.config_init import Machine
 
@@ -199,7 +200,16 @@ def _init_machines(
     *,
     is_adding: bool,
 ) -> None:
-    """Write a directory for each host. An existing cluster or single node keeps its name."""
+    """Write a directory of configuration files for each host, and print what the user should do next.
+
+    This handles three cases: creating a cluster, adding nodes to a cluster, and expanding a single node into a cluster.
+
+    Args:
+        requested_name: The value of ``--name``, if any. An existing cluster or single node keeps its name.
+        single_node_file: The configuration of an existing single node that becomes the first host.
+        future_hosts: Additional host names to include in the certificates.
+        is_adding: Add the hosts to the existing cluster whose files are in ``folder``.
+    """
     from tq.cli.commands import certs, config_init
     from tq.config import CLUSTER_SIZES, load
     from tq.system import RealRandom
@@ -216,10 +226,12 @@ def _init_machines(
         raise typer.BadParameter(
             f"a cluster needs 1, 3, 5 or 7 different hosts, but got {', '.join(hosts)}", param_hint="--host"
         )
+    # The module that creates certificates is imported late, because it needs the optional `cryptography` package.
     authority = certs.import_certificate_authority()
     _check_unused(folder, names, is_adding=is_adding)
     now_s = get_env(context).now()
     try:
+        # Added nodes reuse the existing cluster's certificate authority, secret and admin key.
         if is_adding:
             shared = config_init.read_shared_config(folder, authority)
         else:

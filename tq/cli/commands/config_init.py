@@ -52,6 +52,7 @@ class Machine:
 
     @property
     def id(self) -> str:
+        """The node ID. An existing node keeps its configured ID, and a new node is named after its directory."""
         return self.name if self.existing_config is None else self.existing_config.config.node.id
 
     @property
@@ -68,6 +69,7 @@ class Machine:
 
     @property
     def peer_entry(self) -> PeerEntry:
+        """The node's entry in ``cluster.peers``."""
         client, peer, _metrics = self.ports
         return PeerEntry(self.id, self.format_address(peer), self.format_address(client))
 
@@ -125,6 +127,7 @@ def read_shared_config(folder: Path, authority: Any) -> SharedConfig:
         raise ConfigError(
             f"{folder} contains no node directories. Pass the directory that `tq config init --host` created"
         )
+    # Take each node's entry in ``cluster.peers`` from that node's own configuration.
     peers = tuple(peer for config in configs for peer in config.cluster.peers if peer.id == config.node.id)
     # The CA's expiry time is not needed here, so it is left at 0.
     ca = authority.KeyPair((folder / CA_CERT_FILE).read_bytes(), (folder / CA_KEY_FILE).read_bytes(), expires_at=0)
@@ -147,13 +150,14 @@ def write_node_dirs(
     now_s: float,
     future_hosts: Sequence[str] = (),
 ) -> list[Path]:
-    """Write each machine's directory, and return the paths of the configuration files.
+    """Write each machine's configuration, certificates and secrets, and return the configurations' paths.
 
     ``authority`` is as in ``create_shared_config``. Some deployments give every machine the same files. Every
     certificate is therefore valid for all hosts, including ``future_hosts``, which will join later.
 
-    Raises ``OSError``, or ``ConfigError`` before anything is written if the machines cannot form a cluster with the
-    existing nodes.
+    Raises:
+        ConfigError: The machines cannot form a cluster with the existing nodes. Nothing was written.
+        OSError: A file cannot be written.
     """
     peers = (*shared.peers, *(machine.peer_entry for machine in machines))
     try:
@@ -189,10 +193,14 @@ def write_node_dirs(
 
 
 def render_config(machine: Machine, nodes: Sequence[PeerEntry], name: str, *, is_new: bool) -> str:
-    """Return the TOML configuration of one node, for the cluster ``name`` with the members ``nodes``.
+    """Return the text of one node's TOML configuration file, for the cluster ``name`` with the members ``nodes``.
 
-    An existing single node keeps its data directory and other settings, and still accepts its current clients. The file
-    of a loopback node explicitly requires TLS and API keys, because by default such a cluster needs neither.
+    ``is_new`` is true for a new cluster, and allows the node to bootstrap it. Two kinds of nodes get special settings:
+
+    - A single node that is being expanded into a cluster (``existing_config``) keeps its data directory and other
+      settings, and still accepts its current clients.
+    - A node on a loopback address gets a relative data directory. The file explicitly requires TLS and API keys,
+      because by default a cluster that only this machine can reach needs neither.
     """
     peers = "".join(
         f'    {{id = "{entry.id}", peer = "{entry.peer}", client = "{entry.client}"}},\n' for entry in nodes

@@ -57,6 +57,7 @@ def history(
     if common.output is not Format.TABLE:
         render.print_record(env, common.output, render.to_json(activity))
         return
+    # The gauges, such as the number of pending tasks, are recorded only for the whole cluster.
     names = COUNTERS if queue is not None else (*COUNTERS, *GAUGES)
     chart_width = (
         min(CHART_CELLS_MAX, max(1, env.terminal_size()[0] - LABEL_CELLS)) if env.is_terminal() else CHART_CELLS_MAX
@@ -112,6 +113,7 @@ def _draw_bar(height: float | None, maximum: float) -> str:
 
 
 def _print_run_times(env: CliEnv, activity: History, chart_width: int) -> None:
+    """Print each task type's median and p95 (``slow``) run time, with a trend chart of ``chart_width`` characters."""
     rows = [
         {
             "type": run_time.type,
@@ -128,6 +130,7 @@ def _print_run_times(env: CliEnv, activity: History, chart_width: int) -> None:
 
 
 def _print_operational_events(env: CliEnv, activity: History) -> None:
+    # Each mark is one event, and its `facts` are details such as the node or queue.
     rows = [
         {"at": times.format_timestamp(mark.at), "what": mark.kind.replace("_", " "), **mark.facts}
         for mark in activity.marks[-MARKS_SHOWN:]

@@ -125,6 +125,7 @@ def _print_jobs(env: CliEnv, operations: list[dict[str, Any]], lines_max: int | 
 
 
 def _build_row(job: dict[str, Any]) -> dict[str, Any]:
+    """Return a bulk operation's table row. Its state is ``running`` or the reason why it ended."""
     return {**job, "state": job["end"] or "running", "tasks": _format_filter(job["filter"])}
 
 

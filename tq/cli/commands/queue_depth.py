@@ -79,7 +79,11 @@ LEGEND_CELLS = 22
 
 
 def _print_chart(env: CliEnv, rows: list[dict[str, Any]], lines_max: int | None) -> None:
-    """Print a table of queue depths with a bar after each row, or without bars if the terminal is too narrow."""
+    """Print a table of queue depths with a bar after each row, or without bars if the terminal is too narrow.
+
+    The legend goes in the header line if it fits, and otherwise below the table. ``lines_max`` limits the table's
+    height.
+    """
     from rich.cells import cell_len
 
     from tq.cli.output.table import Cell, Column, lay_out, shorten

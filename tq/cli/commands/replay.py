@@ -162,6 +162,10 @@ def _list_dead_ids(client: Client, loaded: LoadedApp, queue: str | None, type: s
 def _fetch_histories(
     client: Client, ids: Iterator[str], directory: Path | None, *, may_be_purged: bool
 ) -> Iterator[ExportedHistory]:
+    """Yield each task's exported step history, and also save it in ``directory`` if that is set.
+
+    With ``may_be_purged``, a task that no longer exists is skipped instead of raising ``NotFound``.
+    """
     from tq.model.exported_history import ExportedHistory
 
     is_warned = False

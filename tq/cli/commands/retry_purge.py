@@ -234,6 +234,7 @@ class BulkCommand:
         return " and ".join([*plain_tasks, *([_describe_groups(self.client, groups)] if groups else [])])
 
     def apply_to_ids(self, ids: list[str]) -> None:
+        """Apply the action to each ID and print the resulting states."""
         from tq.cli.failed_owners import suggest_owner_retries
 
         changes = self._apply_many(ids, **self.action_options)
@@ -272,11 +273,13 @@ class BulkCommand:
         rows, groups = [], []
         for id in ids:
             try:
+                # `parts=0` omits large data such as the payload and the result.
                 info = self.client.get(id, parts=0)
             except TqError as error:
                 rows.append({"id": id, "state": error.message})
                 continue
             rows.append(render.to_json(info))
+            # Only a group has members.
             if info.members is not None:
                 groups.append(id)
         render.print_rows(self.env, self.output, rows, LIST_PIPE_COLUMNS, LIST_TERMINAL_COLUMNS)
@@ -428,6 +431,7 @@ class _JobProgress:
         self._is_drawn = False
 
     def __call__(self, job: Any) -> None:
+        """Print the operation's ID on the first call, and then the number of changed tasks whenever it differs."""
         previous, self._job = self._job, job
         if job.finished:
             return
@@ -446,6 +450,7 @@ class _JobProgress:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, _error: object, _trace: object) -> None:
+        """End the progress line if there is one. After Ctrl-C, report whether the operation continues, and exit."""
         if self._is_drawn:
             print_message("")
         if kind is KeyboardInterrupt:

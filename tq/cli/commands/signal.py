@@ -96,9 +96,10 @@ def signal(
 
 
 def _build_task_to_start(client: Client, type: str, key: str, arguments: str, queue: str | None) -> tuple[Any, str]:
-    """Return the ``TaskSpec`` for ``--start``, and a notice about its queue to print if the task is started.
+    """Return the ``TaskSpec`` for ``--start``, and a notice to print if the task is started.
 
-    The notice may be empty.
+    The broker submits the task if no unfinished task has the unique key ``key``. The notice may be empty. It reports
+    that another queue than the default was chosen, or that no worker will take the task.
     """
     from tq.client.task_records import TaskSpec
 

@@ -140,6 +140,7 @@ class _Progress:
             )
 
     def end(self) -> None:
+        """End the progress line with a newline, if one was drawn."""
         if self._is_drawn:
             print_message("")
 

@@ -196,6 +196,7 @@ def _open_embedded_queue(brokers: str | None, *, has_visitor_key: bool) -> str |
 
 
 def _check_tls_files(cert_file: Path | None, key_file: Path | None, options: str) -> tuple[str, str] | None:
+    """Return the certificate and key paths, or None if neither is set. Raises ``BadParameter`` if only one is."""
     if cert_file is None and key_file is None:
         return None
     if cert_file is None or key_file is None:

@@ -89,6 +89,7 @@ def describe_unknown_type(client: Client, type: str) -> str:
 
 
 def check_name(option: str, text: str) -> None:
+    """Raise ``BadParameter`` for ``option`` if a name is empty or too long."""
     if not 1 <= len(text) <= limits.NAME_CHARS_MAX:
         raise typer.BadParameter(
             f"the name {text[:20]!r} has {len(text)} characters, but must have 1 to {limits.NAME_CHARS_MAX}",

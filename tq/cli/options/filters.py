@@ -234,9 +234,11 @@ class FilterOptions:
 
     @property
     def is_empty(self) -> bool:
+        # The filter's string form lists exactly the options that have a value.
         return not str(self)
 
     def __str__(self) -> str:
+        """Format the filter like command-line options, without the dashes."""
         parts = []
         for field in attrs.fields(FilterOptions):
             value = getattr(self, field.name)
@@ -319,6 +321,7 @@ def resolve_id(client: Client, text: str) -> str:
 
 
 def reject_filter(task_filter: FilterOptions, limit: int | None) -> None:
+    """Raise ``BadParameter`` if filter options or ``--limit`` were passed together with task IDs."""
     if not task_filter.is_empty or limit is not None:
         raise typer.BadParameter("task IDs cannot be combined with filter options or --limit")
 

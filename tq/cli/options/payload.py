@@ -29,12 +29,17 @@ BYTE_ORDER_MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
 
 @attrs.frozen
 class Payload:
+    """The bytes to send, and a warning if the task is likely to reject them."""
+
     data: bytes
     warning: str = ""
 
 
 def read_payload(text: str, type: str, content_type: str | None) -> Payload:
-    """Read a task payload given as ``TEXT``, ``@FILE`` or ``-`` (standard input)."""
+    """Read a task payload given as ``TEXT``, ``@FILE`` or ``-`` (standard input).
+
+    A likely mistake, such as invalid JSON, only adds a warning. A Python task expects a JSON object of arguments.
+    """
     data = _read_bytes(text)
     if text.startswith("@") and not data:
         return Payload(data, f"{text[1:]} is empty, so the task has an empty payload")
@@ -71,6 +76,7 @@ def read_json(text: str) -> bytes:
 
 
 def _is_python_task(type: str) -> bool:
+    """Return whether a task type looks like that of an ``@app.task`` function, which is named ``module.function``."""
     return "." in type
 
 

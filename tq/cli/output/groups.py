@@ -48,6 +48,7 @@ def format_members(members: dict[str, int]) -> str:
 
 
 def suggest_next_steps(facts: ExplainFacts) -> list[str]:
+    """Return advice on what the user can do about the group, with the commands to run."""
     id = facts["id"]
     match facts["state"]:
         case "running":

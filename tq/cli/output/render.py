@@ -221,6 +221,7 @@ def format_short_error(error: Sequence[str] | None) -> str:
 
 
 def bytes_to_json(value: bytes | None) -> Any:
+    """Represent bytes as text if they are UTF-8, and otherwise as base64."""
     if value is None:
         return None
     try:
@@ -294,6 +295,7 @@ def _describe_hidden_columns(columns: Sequence[str]) -> str:
 
 
 def report_hidden(row_count: int, columns: Sequence[str]) -> None:
+    """Tell the user how many rows and which columns did not fit on the terminal."""
     if row_count:
         print_message(f"{row_count:,} more not shown: terminal too short")
     if columns:

@@ -95,7 +95,10 @@ def _build_line(
 
 
 def shorten(text: str, cells: int, *, at_front: bool = False) -> str:
-    """Return ``text`` on one line of at most ``cells`` terminal cells, with an ellipsis if it was shortened."""
+    """Return ``text`` on one line of at most ``cells`` terminal cells, with an ellipsis if it was shortened.
+
+    The end of the text is removed, or with ``at_front`` its beginning.
+    """
     line = text.replace("\n", " ").replace("\t", " ")
     if cell_len(line) <= cells:
         return line

@@ -75,6 +75,7 @@ def issue(ca_cert_pem: bytes, ca_key_pem: bytes, name: str, hosts: list[str], no
 def _start_certificate(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, now_s: float, days: int
 ) -> x509.CertificateBuilder:
+    """Return a builder for a certificate that is valid for ``days``, backdated so that slow clocks accept it."""
     now = datetime.datetime.fromtimestamp(now_s, datetime.UTC)
     return (
         x509.CertificateBuilder(issuer, subject, key, x509.random_serial_number())
@@ -87,6 +88,7 @@ def _start_certificate(
 def _sign(
     builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey, ca_key: ec.EllipticCurvePrivateKey
 ) -> KeyPair:
+    """Sign a certificate with ``ca_key``, and return it in PEM format together with its own private ``key``."""
     certificate = builder.sign(ca_key, hashes.SHA256())
     return KeyPair(
         certificate.public_bytes(Encoding.PEM),
