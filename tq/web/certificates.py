@@ -34,6 +34,7 @@ def create_reloading_context(cert_file: str, key_file: str) -> ssl.SSLContext:
     first = current = load_context(cert_file, key_file)
 
     def choose(connection: ssl.SSLObject | ssl.SSLSocket, _name: str | None, _context: object) -> None:
+        """Select the certificate for a TLS handshake, reloading it first if its files have changed."""
         nonlocal loaded_versions, current
         if (versions := _stat_files(cert_file, key_file)) != loaded_versions:
             loaded_versions = versions

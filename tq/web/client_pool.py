@@ -72,6 +72,7 @@ class ClientPool:
     def __init__(self, create_client: ClientFactory, clock: Clock, tasks: anyio.abc.TaskGroup) -> None:
         self._create_client = create_client
         self._clock = clock
+        # Runs one background task for each client, which keeps that client open.
         self._tasks = tasks
         self._entries: dict[PoolKey, PooledClient] = {}
 
@@ -137,6 +138,7 @@ class ClientPool:
             )
 
     def _evict(self, pool_key: PoolKey, entry: PooledClient) -> None:
+        """Remove a client from the pool, unless it was already replaced, and have its background task close it."""
         if self._entries.get(pool_key) is entry:
             del self._entries[pool_key]
             entry.closing.set()

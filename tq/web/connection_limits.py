@@ -38,6 +38,7 @@ class LimitedHttpProtocol(H11Protocol):
         self._idle_connections = idle_connections
 
     def connection_made(self, transport: Any) -> None:
+        """Start the request timeout. If too many connections have not sent a request yet, abort the oldest of them."""
         super().connection_made(transport)
         # The limit is the one that a broker applies to connections that have not completed their handshake.
         if len(self._new_connections) >= limits.HANDSHAKES_MAX:
@@ -54,13 +55,14 @@ class LimitedHttpProtocol(H11Protocol):
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        """Uvicorn sets ``cycle`` once it has parsed a request, and the connection is then no longer new."""
+        """Stop counting the connection as idle, and also as new once Uvicorn has parsed a request and set ``cycle``."""
         self._idle_connections.pop(self, None)
         super().data_received(data)
         if self.cycle is not None:
             self._new_connections.pop(self, None)
 
     def on_response_complete(self) -> None:
+        """Count the connection as idle until its next request. If too many are idle, close the oldest of them."""
         super().on_response_complete()
         # The next request has already started if Uvicorn has set no keep-alive timer, or has bytes left to parse.
         unparsed_bytes, _is_closed = self.conn.trailing_data
@@ -93,7 +95,11 @@ class LimitedHttpProtocol(H11Protocol):
         )
 
     def _check_timeout(self, previous_cycle: object) -> None:
-        """Abort the connection if the server has been waiting for the same request since the previous check."""
+        """Abort the connection if the server has been waiting for the same request since the previous check.
+
+        Uvicorn creates a new ``cycle`` object for each request, and ``previous_cycle`` is the one from the previous
+        check. It is a sentinel that matches no cycle if the server was not waiting for a request then.
+        """
         if previous_cycle is self.cycle and self.is_request_due:
             self.transport.abort()
         else:

@@ -26,6 +26,8 @@ SAME_ORIGIN_FETCH_SITES: Final = ("same-origin", "none")
 
 
 class CsrfGuard:
+    """Checks the ``Host`` and ``Origin`` headers of requests against the allowed names."""
+
     def __init__(self, hosts: Collection[str], origins: Collection[str] = (), port: int | None = None) -> None:
         """Configure the allowed hosts and origins.
 
@@ -65,7 +67,8 @@ class CsrfGuard:
     def is_same_origin(self, headers: Mapping[str, str]) -> bool:
         """Return whether the request comes from one of this server's pages, or not from a browser.
 
-        A request with neither ``Sec-Fetch-Site`` nor ``Origin`` does not come from a browser.
+        ``Sec-Fetch-Site`` decides if it is present. A request with neither that header nor ``Origin`` does not come
+        from a browser. Otherwise ``Origin`` must match ``Host`` or ``X-Forwarded-Host``.
         """
         site, origin = headers.get("sec-fetch-site"), headers.get("origin")
         if site is not None:

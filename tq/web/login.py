@@ -19,7 +19,11 @@ COOKIE_PREFIX: Final = "tq_"
 
 class LoginCookies:
     def __init__(self, clock: Clock, path: str, cluster_id_prefix: str | None = None) -> None:
-        """``path`` is the web UI's URL path. If ``cluster_id_prefix`` is None, the first login supplies it."""
+        """Prepare the cookies for the web UI at the URL path ``path``.
+
+        A browser may hold login cookies for several clusters on one host. Each login token contains the start of its
+        cluster's ID, so ``cluster_id_prefix`` selects the right cookie. If it is None, the first login supplies it.
+        """
         self._clock = clock
         self._path = path
         self._cluster_id_prefix = cluster_id_prefix
@@ -58,6 +62,7 @@ class LoginCookies:
         return max(valid, key=lambda login: login.expires_ms).text if valid else None
 
     def delete_cookie(self, cookies: Mapping[str, str], response: Response) -> None:
+        """Make the browser delete this cluster's login cookie, and keep the cookies of other clusters."""
         token = self.find_login(cookies)
         if token is not None:
             cookie_name = next(name for name, value in cookies.items() if value == token)

@@ -24,7 +24,11 @@ class TrustedProxies:
     """The networks of the reverse proxies whose ``X-Forwarded-*`` headers this server believes."""
 
     def __init__(self, listed: Sequence[str], allow_ips: str | None = None) -> None:
-        """Trust the ``listed`` networks, and those in ``allow_ips``, which is the value of ``ALLOW_IPS_VARIABLE``."""
+        """Trust proxies in the ``listed`` networks, and by default also proxies on this machine.
+
+        ``allow_ips`` is the value of Uvicorn's ``FORWARDED_ALLOW_IPS`` environment variable. If it is set, its
+        comma-separated networks are trusted instead of this machine, and ``*`` stands for all addresses.
+        """
         defaults: Sequence[str] = LOOPBACK_NETWORKS
         if allow_ips is not None:
             defaults = [part.strip() for part in allow_ips.replace("*", ",".join(ALL_NETWORKS)).split(",")]

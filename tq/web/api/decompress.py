@@ -50,6 +50,7 @@ async def read_body(request: Request) -> bytes:
 
 
 async def _read_chunks(request: Request, uploads: ReceiveBudget, abort: Callable[[], object]) -> bytes:
+    """Read and decompress a body within the shared budget, which calls ``abort`` if it stalls while others wait."""
     encoding = request.headers.get("content-encoding", "identity").strip().lower()
     if encoding not in ("identity", *ZLIB_WBITS):
         raise WrongMediaType(

@@ -57,6 +57,8 @@ class Feed:
                     is_started = True
                     task_status.started()
                     async for event in events:
+                        # ``events.complete`` becomes False once the broker reports that the subscription has missed
+                        # events.
                         self.add(event, is_complete=events.complete)
         except TqError as error:
             self.error = error
@@ -132,6 +134,7 @@ class FeedRegistry:
                 # The feed can advance during every yield, so each iteration checks the buffer's position again.
                 oldest_index = feed.total_count - len(feed.buffer)
                 if next_index < feed.total_count:
+                    # ``gap_index`` is the first event after the broker itself reported lost events.
                     has_lost_events = next_index < oldest_index or next_index == feed.gap_index
                     next_index = max(next_index, oldest_index)
                     event = feed.buffer[next_index - oldest_index]

@@ -34,8 +34,13 @@ async def apply_idempotency_key(
 ) -> tuple[RequestContext, bool]:
     """Apply a request's ``Idempotency-Key`` header. Return the context to use, and whether the key was seen before.
 
-    ``caller`` is the request's API key, which keeps different callers' idempotency keys apart. Raises
-    ``IdempotencyKeyReused`` if the key was already used for a different request.
+    The returned context has a client for which the brokers answer a repeated request with their first response.
+    ``caller`` is the request's API key, which keeps different callers' idempotency keys apart.
+
+    Submissions and worker requests have their own deduplication, so their context is returned unchanged.
+
+    Raises:
+        IdempotencyKeyReused: The key was already used for a different request.
     """
     if context.idempotency_key is None or operation.method != "POST" or operation.permissions is Permission.WORK:
         return context, False

@@ -114,6 +114,7 @@ async def _start_job(start: Callable[..., Any], **options: Any) -> Job:
     with anyio.CancelScope() as scope:
 
         def on_progress(job: Job) -> None:
+            """Record a status. The first one confirms that the operation has started, and sets the deadline."""
             if not updates:
                 scope.deadline = anyio.current_time() + INITIAL_WAIT_S
             updates.append(job)

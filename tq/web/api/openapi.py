@@ -121,7 +121,10 @@ def _describe_query_parameter(
 
 
 def _describe_name_in_query_variant(described: dict[str, Any]) -> dict[str, Any]:
-    """Return a copy of an endpoint's description in which ``name`` moves from the path to the query."""
+    """Return a copy of an endpoint's description in which ``name`` moves from the path to the query.
+
+    This variant exists because proxies split a path at a slash inside a name.
+    """
     (name_parameter,) = [parameter for parameter in described["parameters"] if parameter["name"] == "name"]
     others = [parameter for parameter in described["parameters"] if parameter is not name_parameter]
     # A path has "~" in place of a name that is sent in the query, so the path's schema forbids "~" with a "not" clause.

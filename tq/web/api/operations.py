@@ -102,6 +102,7 @@ class Operation:
         )
 
     def get_body_parameters(self) -> dict[str, Validator]:
+        """Return the validators of the parameters in the JSON body, which are all that are not in the path."""
         return (
             {name: validator for name, validator in self.validators.items() if name not in self.path_parameters}
             if self.has_json_body
@@ -118,7 +119,9 @@ class Operation:
     ) -> dict[str, Any]:
         """Validate a request's path, query and body, and return the handler's keyword arguments. Raises InvalidRequest.
 
-        ``document`` is the decoded JSON body, or None if the request has no body.
+        ``document`` is the decoded JSON body, or None if the request has no body. A name that contains a slash is sent
+        in the query, with ``NAME_PLACEHOLDER`` in the path. A handler parameter called ``body`` receives the whole
+        document.
         """
         query = dict(query)
         if path.get("name") == NAME_PLACEHOLDER:
@@ -155,7 +158,10 @@ class Operation:
         return self.group_arguments({name: self.validators[name].parse(name, texts) for name, texts in form.items()})
 
     def group_arguments(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Collect the arguments of each ``ParameterGroup``. Raises InvalidRequest if a required group is empty."""
+        """Collect the arguments that the handler receives together, such as a list's filters, into one dictionary each.
+
+        Raises InvalidRequest if a required group is empty.
+        """
         for group, validators in self.groups.items():
             members = arguments[group] = {name: arguments.pop(name) for name in validators if name in arguments}
             if validators.is_required and not members:

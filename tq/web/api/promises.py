@@ -43,6 +43,7 @@ async def complete_task(context: RequestContext, id: Id, result: Result, error: 
     The body is the result, and is treated as JSON unless it has another content type. To fail the promise instead, give
     the reason in ``error``. Repeating the same outcome has no effect. A different outcome is a conflict.
     """
+    # The ID is passed twice: once for the response, and once to identify the promise.
     return await _settle(context, id, id, result, error)
 
 

@@ -34,7 +34,10 @@ NEEDS_RETRY_AFTER: Final = (429, 503)
 
 
 def to_json_value(value: Any) -> Any:
-    """Convert an API operation's return value to data that ``json.dumps`` accepts. A schedule's task is omitted."""
+    """Convert an API operation's return value to data that ``json.dumps`` accepts. A schedule's task is omitted.
+
+    Payloads and results are embedded as JSON values if they are JSON, and as Base64 otherwise.
+    """
     if isinstance(value, RECORDS_WITH_USER_DATA):
         document = _encode_fields(value)
         for name, type_name in CONTENT_TYPE_FIELDS.items():
@@ -47,6 +50,7 @@ def to_json_value(value: Any) -> Any:
         return _encode_fields(attrs.evolve(value, values={})) | {"values": values}
     if isinstance(value, CronInfo):
         return {name: item for name, item in _encode_fields(value).items() if name != "task"}
+    # A dry run lists its first matching tasks, whose payloads need the conversion above.
     if isinstance(value, DryRun):
         return _encode_fields(attrs.evolve(value, first=())) | {"first": [to_json_value(task) for task in value.first]}
     # The items of a record's lists are converted separately, because they may have payloads or results too.
@@ -97,6 +101,7 @@ def loads(text: str | bytes) -> Any:
 
 
 def dumps(value: Any) -> bytes:
+    """Encode a value as compact UTF-8 JSON."""
     try:
         return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
     except UnicodeEncodeError:  # User data contains a lone surrogate, which only an escape can encode.

@@ -120,6 +120,8 @@ def Integer(minimum: int = 0, maximum: int = 1 << 53) -> Number:
 
 @attrs.frozen
 class Boolean:
+    """A validator for true or false."""
+
     schema: Schema = attrs.field(factory=lambda: {"type": "boolean"}, init=False)
 
     def validate(self, field: str, value: Any) -> bool:
@@ -258,6 +260,7 @@ class StringMap:
         return value
 
     def parse(self, field: str, texts: Sequence[str]) -> dict[str, str]:
+        """Parse entries of the form NAME=VALUE."""
         entries = {}
         for text in texts:
             name, equals, value = text.partition("=")
@@ -269,6 +272,8 @@ class StringMap:
 
 @attrs.frozen
 class Nullable:
+    """Null, or a value that ``inner`` accepts."""
+
     inner: Validator
 
     @property
@@ -366,10 +371,13 @@ class Record:
         requires: Mapping[str, str] = {},
         **validators: Validator,
     ) -> None:
-        """Define the object, whose fields ``factory`` receives.
+        """Define the object.
 
-        The two fields of an exclusive pair must not both be present. ``requires`` maps a field to another field that
-        must accompany it.
+        Args:
+            factory: Builds the result from the fields.
+            exclusive_pairs: Pairs of fields that must not both be present.
+            requires: Maps a field to another field that must accompany it.
+            **validators: The validator for each field.
         """
         self.factory = factory
         self.exclusive_pairs = exclusive_pairs
@@ -384,6 +392,7 @@ class Record:
 
     @property
     def schema(self) -> Schema:
+        """The object's JSON Schema. It forbids exclusive pairs, and fields that lack the field that they require."""
         schema = build_object_schema(self.validators, self.required)
         has_both_of_pair: list[Schema] = [{"required": list(pair)} for pair in self.exclusive_pairs]
         # The schema False accepts no value, so these match an object that has ``name`` and lacks ``companion``.
@@ -425,6 +434,7 @@ class ParameterGroup(dict[str, Validator]):
 
 
 def build_object_schema(validators: Mapping[str, Validator], required: Sequence[str]) -> Schema:
+    """Return the JSON Schema of an object that has these fields and no others."""
     schema: Schema = {
         "type": "object",
         "properties": {name: validator.schema for name, validator in validators.items()},

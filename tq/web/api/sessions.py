@@ -131,6 +131,7 @@ async def claim_tasks(
 
 
 def _convert_grant(grant: Grant) -> Granted:
+    """Convert a task that was leased to a worker into the flat record that the API returns."""
     return Granted(
         grant.id,
         grant.type,
@@ -165,7 +166,10 @@ def _build_outcome(
     retry_after: float | None = None,
     delay: float = 0,
 ) -> OutcomeItem:
-    """Convert the outcome that a worker has reported. ``outcome`` determines which other arguments apply."""
+    """Convert the outcome that a worker has reported. ``outcome`` determines which other arguments apply.
+
+    ``id`` and the fencing token ``fence`` identify the lease.
+    """
     lease = (id, int(fence))
     match outcome:
         case "completed":

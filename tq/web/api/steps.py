@@ -127,7 +127,10 @@ class StepTable:
 
 
 async def load_step_table(context: RequestContext, task: TaskInfo, now: float) -> StepTable | None:
-    """Load a task's step history for the web UI, or return None if it has no steps. ``now`` is a Unix timestamp."""
+    """Load a task's step history for the web UI, or return None if it has no steps. ``now`` is a Unix timestamp.
+
+    The child tasks and compensations of the shown steps are fetched too, so that the table can show their states.
+    """
     client = context.client
     pager = StepPager()
     with suppress(NotFound, Unsupported):  # The task was purged, or the broker is too old to support steps.
@@ -137,6 +140,7 @@ async def load_step_table(context: RequestContext, task: TaskInfo, now: float) -
     if not steps:
         return None
     shown = steps[-SHOWN_MAX:]
+    # A row shows the state of an awaited task only if its step waits for exactly one.
     awaited_ids = [step.tasks[0] for step in shown if len(step.tasks) == 1]
     ids = awaited_ids + [step.undo for step in shown if step.undo]
     related = await gather(*[partial(_fetch_task, client, id) for id in ids[-TASKS_MAX:]])
@@ -172,6 +176,10 @@ def add_running_steps(recorded: Sequence[StepInfo], running: Sequence[RunningSte
 
 
 def _is_same_run(step: StepInfo, reported: RunningStep) -> bool:
+    """Return whether a step in the history is the same execution that a worker's heartbeat reported as running.
+
+    The names must match. If the step has finished, the reported start must also lie within its run time.
+    """
     return step.name == reported.name and (
         step.ended_at is None or step.started_at - START_TOLERANCE_S <= reported.started_at < step.ended_at
     )
@@ -189,6 +197,9 @@ def build_rows(steps: Sequence[StepInfo], tasks: Mapping[str, TaskInfo], now: fl
 
     ``now`` is the current time, or the time at which the durable task finished. The history describes a submission and
     a wait alike, so only the first row with a task counts as its submission.
+
+    Rerunning from a step reuses the results of the earlier steps. It is therefore offered only if no compensation
+    (``undo``) task has been submitted for an earlier step.
     """
     rows: list[StepRow] = []
     last_position = {step.tasks: position for position, step in enumerate(steps)}
@@ -207,6 +218,12 @@ def build_rows(steps: Sequence[StepInfo], tasks: Mapping[str, TaskInfo], now: fl
 
 
 def _build_timeline_row(row: StepRow, is_task_running: bool) -> Row:
+    """Convert a row of the step table to a timeline bar with a caption, such as ``ran for 3 s``.
+
+    A bar takes its colour from a task state. An unfinished step of a task that is no longer running has an unknown
+    outcome, and is drawn in the colour of a cancelled task. Rows that are not completed are pinned, so that they are
+    drawn even if there are too many.
+    """
     step, state = row.step, row.state
     duration = format_rough_duration(row.duration_s)
     is_unfinished_step = step.kind == "step" and step.outcome is None

@@ -52,7 +52,8 @@ def build_line(name: str, values: Values, y_max: float, positions: Sequence[floa
             # SVG's y-axis points down. A margin of one unit at the top and bottom keeps the line from being clipped.
             y = HEIGHT - min(1.0, value / y_max) * (HEIGHT - 2) - 1
             segments[-1].append((f"{position * WIDTH / 100:.0f}", f"{y:.1f}"))
-    # In an SVG path, "M" moves to a point, "L" draws a line, "Z" closes the shape, and "h0" draws a dot.
+    # Build three SVG paths: the line, the filled area below it, and a dot for each value that has no neighbour. In a
+    # path, "M" moves to a point, "L" draws a line, "Z" closes the shape, and "h0" draws a dot.
     path = area = dots = ""
     for points in filter(None, segments):
         outline = "M" + "L".join(f"{x} {y}" for x, y in points)
@@ -123,9 +124,11 @@ class Chart:
 
 
 def trim_history(history: History) -> History:
-    """Return the history without its last interval, which is incomplete, and without leading intervals that lack data.
+    """Return the history without the intervals that a sparkline should not show.
 
-    Enough of those are kept to reach ``STEPS_MIN``, so that a new cluster's sparkline still has a useful width.
+    The last interval is removed because it is incomplete. Leading intervals without data, as after a broker has
+    started, are removed too. Enough of them are kept to reach ``STEPS_MIN``, so that a new cluster's sparkline still
+    has a useful width.
     """
     first = next((index for index, value in enumerate(history.submitted) if value is not None), 0)
     first = max(0, min(first, len(history.submitted) - STEPS_MIN))
@@ -193,6 +196,7 @@ def _build_duration_axis(longest_s: float) -> _YAxis:
     longest_s = max(longest_s, DURATION_AXIS_S_MIN)
     unit, unit_s = next((unit, unit_s) for unit, unit_s in DURATION_UNITS if longest_s >= unit_s)
     top = round_up(longest_s / unit_s)
+    # The axis has a label at its top and another halfway up. "\xa0" is a non-breaking space.
     return _YAxis(top * unit_s, (f"{top:g}\xa0{unit}", f"{top / 2:g}\xa0{unit}"), format_measured_duration)
 
 
@@ -201,6 +205,7 @@ def _build_chart(
 ) -> Chart:
     """Plot ``series``, whose values belong to the Unix timestamps ``times``, from ``since`` until the history ends."""
     duration_s = max(history.step, _get_end(history) - since)
+    # Each position is a percentage of the chart's width.
     positions = [100 * (at - since) / duration_s for at in times]
     lines = [build_line(name, values, y_axis.maximum, positions) for name, values in series.items()]
     points = [
@@ -257,6 +262,7 @@ def round_up(value: float) -> float:
 
 def build_time_ticks(since: float, duration_s: float) -> list[TimeTick]:
     """Return up to ``TIME_TICKS_MAX`` ticks from the Unix time ``since``, except those that an edge would clip."""
+    # Use the shortest round interval that does not produce too many ticks.
     step = next(
         (step for step in TIME_TICK_INTERVALS_S if duration_s / step <= TIME_TICKS_MAX), TIME_TICK_INTERVALS_S[-1]
     )

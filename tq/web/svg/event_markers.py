@@ -40,7 +40,11 @@ class EventMarker:
 
 
 def build_markers(marks: Sequence[Mark], since: float, duration_s: float) -> list[EventMarker]:
-    """Return the markers for a chart that starts at the Unix timestamp ``since``. ``marks`` must be in time order."""
+    """Return the markers for a chart that starts at the Unix timestamp ``since``. ``marks`` must be in time order.
+
+    Events that are close together share one marker. A marker gets a caption if that fits to its left or right.
+    Positions and widths are percentages of the chart's width.
+    """
     groups: list[tuple[float, list[Mark]]] = []
     for mark in marks:
         x = 100 * (mark.at - since) / duration_s

@@ -46,6 +46,7 @@ class Span:
     waited_for: str = ""
 
     def __str__(self) -> str:
+        """Describe the span for a caption, such as ``queued for 3 s`` or ``waited 2 min for resize``."""
         duration = format_rough_duration(max(0.0, self.end - self.start))
         if self.kind == "after":  # The span is a wait for other tasks.
             return f"waited {duration} for {self.waited_for}"
@@ -111,7 +112,8 @@ class Timeline:
 def build_timeline(rows: Sequence[Row]) -> Timeline | None:
     """Lay out the rows on one time axis, or return None if no row has a span.
 
-    At most ``ROWS_MAX`` rows are kept: first the pinned ones, and then the longest.
+    At most ``ROWS_MAX`` rows are kept: first the pinned ones, and then the longest. They are ordered by the start of
+    their last span.
     """
     drawable = [row for row in rows if row.spans]
     by_priority = sorted(range(len(drawable)), key=lambda n: (not drawable[n].is_pinned, -drawable[n].duration_s))
@@ -138,7 +140,7 @@ def build_group_timeline(members: Sequence[TaskInfo], now: float) -> Timeline | 
 
 
 def _build_row(task: TaskInfo, by_id: Mapping[str, TaskInfo], now: float) -> Row:
-    """Divide a task's lifetime into spans.
+    """Divide a task's lifetime into spans: waiting for dependencies (``after``), queued (``waited``) and run.
 
     A nested group is never queued, so it counts as running once it is ready. The times are clamped, so that clock skew
     cannot make a span end before it starts.

@@ -35,7 +35,10 @@ async def show_keys(page: PageRequest, new_key: Any = None) -> Response:
 
 
 async def create_key(page: PageRequest) -> Response:
-    """Create an API key with the secret that ``show_keys`` has embedded in the form, and show that secret."""
+    """Create an API key with the secret that ``show_keys`` has embedded in the form, and show that secret.
+
+    If a double click submits the form twice, both responses therefore show the same secret.
+    """
     form = await read_form(page.request)
     key = form.pop("key", [None])[0]
     new_key = await page.context.client.create_key(**OPERATIONS_BY_NAME["create_key"].parse_form(form), key=key)

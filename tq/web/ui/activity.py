@@ -23,6 +23,7 @@ class TimeRange:
 
     @property
     def needs_day_history(self) -> bool:
+        """Whether the range is longer than an hour, so that its chart needs the statistics of the last day."""
         return self.length_s > HOUR_S
 
 

@@ -40,6 +40,7 @@ PROBLEMS_SHOWN: Final = 3
 
 
 async def show_overview(page: PageRequest) -> Response:
+    """Render the home page, with the cluster's health, key metrics, activity chart, queues and recent changes."""
     query = page.request.query_params
     is_day = activity.needs_day_history(query)
     # These run concurrently, because each waits for a leader that may be unavailable.
@@ -76,6 +77,7 @@ async def show_overview(page: PageRequest) -> Response:
 
 
 async def show_queues(page: PageRequest) -> Response:
+    """Render one page of the queues whose names contain the ``name`` parameter, longest wait first."""
     client = page.context.client
     all_queues, workers, history = await gather(
         client.queues,
@@ -123,6 +125,7 @@ async def show_queue(page: PageRequest) -> Response:
 
 
 async def show_schedules(page: PageRequest) -> Response:
+    """Render one page of the schedules. It starts at the schedule ``name``, or after the schedule ``after``."""
     query = page.request.query_params
     return page.render(
         "crons.html",
@@ -151,6 +154,10 @@ async def show_workers(page: PageRequest) -> Response:
 
 
 async def show_cluster(page: PageRequest) -> Response:
+    """Render the cluster page, with the nodes, their problems, and the new nodes that are waiting to be added.
+
+    The template's ``source`` is the cluster name and the responding node, which the page header shows.
+    """
     status = cast(ClusterStatus, await page.context.client.cluster_status())
     problems = list_problems(status, (), ())
     return page.render(

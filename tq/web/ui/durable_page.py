@@ -50,7 +50,13 @@ async def load_page(
 ) -> dict[str, Any]:
     """Return the template variables for the list of durable tasks.
 
-    Raises InvalidRequest for an invalid filter or cursor, and Unsupported if the brokers are too old to list them.
+    For each waiting task, the broker's explanation (``facts``) is fetched to show what the task is waiting for. The
+    first page also summarizes divergences: tasks that are paused because their code no longer matches their step
+    history.
+
+    Raises:
+        InvalidRequest: A filter or the cursor is invalid.
+        Unsupported: The brokers are too old to list durable tasks.
     """
     list_tasks = partial(client.durable_tasks, status, queue=queue, type=type, limit=TASKS_SHOWN, cursor=cursor)
     # The page is still useful without counts, which take a full scan. Paused tasks are then listed immediately.
@@ -82,6 +88,7 @@ async def count_same_divergence(client: AsyncClient, task: TaskInfo) -> tuple[in
 
 
 def group_by_divergence(tasks: Sequence[TaskInfo]) -> list[list[TaskInfo]]:
+    """Group paused durable tasks whose code differs from their step history in the same way, largest group first."""
     groups: dict[tuple[str, ...], list[TaskInfo]] = {}
     for task in tasks:
         groups.setdefault(divergence_key(task), []).append(task)

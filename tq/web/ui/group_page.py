@@ -37,9 +37,13 @@ async def load_page(
 ) -> dict[str, Any]:
     """Return the template variables for a task group's page.
 
-    Counting members takes many requests, so an automatic refresh (``is_refresh``) skips it, and the browser keeps
-    showing the earlier counts. Raises ``NotFound`` if the group does not exist, and ``InvalidRequest`` if the ID
-    belongs to a task.
+    A group whose members fit on one page gets a dependency graph and a timeline. The first page of a larger group gets
+    member counts by task type instead. Counting takes many requests, so an automatic refresh (``is_refresh``) skips it,
+    and the browser keeps showing the earlier counts.
+
+    Raises:
+        NotFound: The group does not exist.
+        InvalidRequest: The ID belongs to a task.
     """
     client = context.client
     with translate_cursor_errors(cursor):

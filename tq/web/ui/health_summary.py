@@ -51,7 +51,11 @@ class HealthSummary:
 
 
 def summarize_health(overview: Overview, metrics: Metrics) -> HealthSummary:
-    """Return the headline. Problems other than outages and down nodes are only counted, because the page lists them."""
+    """Return the overview page's headline about the cluster's health, with details and a severity.
+
+    The severity is ``well`` without problems, ``later`` if all problems can wait, and ``now`` if one is urgent.
+    Problems other than outages and down nodes are only counted, because the page lists them.
+    """
     problems = overview.problems
     urgent = [problem for problem in problems if problem.urgency == "now"]
     activity = _describe_activity(overview, metrics)
@@ -76,6 +80,7 @@ def summarize_health(overview: Overview, metrics: Metrics) -> HealthSummary:
 
 
 def describe_fault_tolerance(failures: int) -> str:
+    """Return a sentence that states how many node failures the cluster tolerates."""
     return f"Tolerates {pluralize(failures, 'node failure')}." if failures else "Cannot tolerate a node failure."
 
 
@@ -230,7 +235,11 @@ def _compute_failed_percent(history: History) -> float | None:
 
 
 def _describe_trend(history: History, pending: int) -> str:
-    """Describe how the number of pending tasks is changing, or return an empty string if there is too little data."""
+    """Describe how the number of pending tasks is changing, or return an empty string if there is too little data.
+
+    The backlog counts as shrinking or growing only if it has changed by more than the fraction ``TREND_CHANGE_MIN`` in
+    five minutes, and has moved in the same direction in the last minute. Otherwise it is steady.
+    """
     if not pending:
         return "no backlog"
     if len(history.waiting) <= TREND_INTERVALS or pending < TREND_TASKS_MIN:

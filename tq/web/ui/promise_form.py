@@ -78,7 +78,10 @@ class PromiseForm:
 
 
 def build_form(task: TaskInfo) -> PromiseForm | None:
-    """Return the form that completes a promise, or None if the task is not a promise that is waiting for its result."""
+    """Return the form that completes a promise, or None if the task is not a promise that is waiting for its result.
+
+    The form's text is the ``question`` in the promise's payload. Its fields follow the result's JSON Schema.
+    """
     if task.reason != UNANSWERED:
         return None
     try:

@@ -34,6 +34,7 @@ async def resubmit_task(page: PageRequest) -> Response:
         return page.site.redirect_with_error(
             f"/tasks/{original.id}", f"The task was not submitted, because {problem}: {error}."
         )
+    # The form's unique token makes a double click submit only one copy.
     form_token = form.get(FORM_TOKEN_FIELD, [""])[0]
     client = deduplicate_form(page.context.client, form_token, "again", {"id": original.id, "payload": payload})
     try:

@@ -32,7 +32,10 @@ def suggest_cleanup_actions(facts: ExplainFacts) -> list[Suggestion]:
 
 
 def suggest_first_submission(workers: Sequence[WorkerInfo] | None) -> str:
-    """Return an example command that submits a task that a connected worker can run, or else the sample task."""
+    """Return an example command that submits a task that a connected worker can run, or else the sample task.
+
+    The home page of a new cluster shows it. If all workers are Celery workers, it calls the task's ``delay()``.
+    """
     types_by_worker = [sorted(worker.types) for worker in workers or () if worker.types]
     types = sorted({name for names in types_by_worker if not _is_celery_worker(names) for name in names})
     if types_by_worker and not types:

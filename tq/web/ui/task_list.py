@@ -64,6 +64,7 @@ def build_state_filters(
 
 
 def _count_tasks(queue: QueueInfo, state: str) -> int:
+    """Return a queue's number of tasks in ``state``. Pending tasks are counted by priority, so their total is used."""
     return queue.pending_total if state == "pending" else int(getattr(queue, state))
 
 
