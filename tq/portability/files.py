@@ -183,6 +183,7 @@ def raise_open_file_limit() -> None:
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         if soft == hard:
             return
+        # macOS reports an unlimited hard limit but may reject it as the soft limit, so smaller values are tried next.
         fallbacks = MACOS_OPEN_FILE_LIMITS if hard == resource.RLIM_INFINITY else ()
         for limit in (hard, *(limit for limit in fallbacks if limit > soft)):
             try:

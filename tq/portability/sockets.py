@@ -61,6 +61,7 @@ class SelectPoll:
         del self._events[descriptor]
 
     def poll(self, wait_ms: float | None = None, /) -> list[tuple[int, int]]:
+        """Wait until a socket is ready or ``wait_ms`` passes, and return each ready descriptor with its events."""
         reads = [descriptor for descriptor, events in self._events.items() if events & POLLIN]
         writes = [descriptor for descriptor, events in self._events.items() if events & POLLOUT]
         # Windows reports a failed connection attempt only as an exceptional condition, not as writability.

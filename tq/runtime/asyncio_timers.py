@@ -69,6 +69,7 @@ class Timer:
         return self._abandons() if TIMEOUT_TARGETS.is_available() else []
 
     def fire(self) -> None:
+        """Make the timer expire now."""
         if (scope := self._anyio_scope()) is not None:
             scope.deadline = sys.modules["asyncio"].get_running_loop().time()
         else:

@@ -15,6 +15,7 @@ Warn = Callable[["Capability", str], None]
 
 
 def warn_user(capability: Capability, reason: str) -> None:
+    """Report a missing capability as a ``RuntimeWarning``."""
     message = f"tq cannot {capability.purpose} with this version of Python or its libraries ({reason})."
     warnings.warn(f"{message} {capability.fallback}", RuntimeWarning, stacklevel=2)
 

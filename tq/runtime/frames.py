@@ -27,12 +27,14 @@ def current_frames() -> Iterator[FrameType]:
 
 
 def frames_from(frame: FrameType | None) -> Iterator[FrameType]:
+    """Yield a frame and then its callers."""
     while frame is not None:
         yield frame
         frame = frame.f_back
 
 
 def module_of(frame: FrameType) -> str:
+    """Return the name of the module that defines the frame's function."""
     return str(frame.f_globals.get("__name__", ""))
 
 

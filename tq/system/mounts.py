@@ -35,6 +35,7 @@ def read_mounts() -> str:
 
 
 def is_remote(mounts: str, real_path: str) -> bool:
+    """Return whether the path is on a network or FUSE file system, according to the mount table ``mounts``."""
     kind = find_file_system(mounts, real_path) or ""
     if kind == "9p" and find_file_system(mounts, "/") == "9p":
         return False  # The gVisor sandbox presents its local disk as 9p.
@@ -59,6 +60,7 @@ def find_durability_risk(mounts: str, real_path: str) -> str | None:
 
 
 def find_file_system(mounts: str, real_path: str) -> str | None:
+    """Return the type of the file system that contains the path, or None if it is unknown."""
     return _find_mount(mounts, real_path)[0]
 
 

@@ -61,6 +61,7 @@ def open_replacement(path: str | os.PathLike[str], mode: int = 0o600) -> Iterato
             if has_right_permissions and _try_rename(draft, draft_path, target):
                 return
             _overwrite(draft, target)
+            # Windows cannot remove an open file, so this closes it there.
             portability.prepare_to_rename_or_remove(draft)
             os.unlink(draft_path)
         except BaseException:
@@ -82,6 +83,7 @@ def _try_rename(draft: IO[bytes], draft_path: str, target: str) -> bool:
     Return False if the target cannot be replaced because it is a mount point, like a file that Docker has mounted.
     """
     portability.sync_file(draft.fileno())
+    # Windows cannot rename an open file, so this closes it there.
     portability.prepare_to_rename_or_remove(draft)
     try:
         os.replace(draft_path, target)
@@ -94,7 +96,7 @@ def _try_rename(draft: IO[bytes], draft_path: str, target: str) -> bool:
 
 
 def _overwrite(draft: IO[bytes], target: str) -> None:
-    """Copy ``draft`` into ``target``, and truncate only afterwards, so that a reader never finds the file empty."""
+    """Copy ``draft`` into ``target``, which is not atomic. Truncate last, so that a reader never finds it empty."""
     draft.seek(0)
     with open(target, "r+b") as out:
         shutil.copyfileobj(draft, out)

@@ -96,7 +96,10 @@ class ReceiveBudget:
         return sum(self._sizes)
 
     def next_read_size(self, sender: Hashable) -> int:
-        """Return how many bytes to read from the sender next."""
+        """Return how many bytes to read from the sender next.
+
+        While the budget is exhausted, a new message is read only far enough to learn its size.
+        """
         is_full = self.size >= self._limit and sender not in self._uploads
         return PEEK_BYTES if is_full else limits.SOCKET_READ_BYTES
 
@@ -105,8 +108,8 @@ class ReceiveBudget:
     ) -> Event | None:
         """Record that ``received_bytes`` of a message of ``total_bytes`` have arrived from ``sender``.
 
-        Return None if the budget allows another read, and otherwise an event that the caller must wait for before
-        reading more. ``abort`` is called if the upload stalls.
+        If the budget allows another read, charge that read in advance and return None. Otherwise return an event that
+        the caller must wait for before reading more. ``abort`` is called if the upload stalls.
         """
         now_s = self._now_s()
         upload = self._uploads.get(sender)
@@ -123,6 +126,7 @@ class ReceiveBudget:
         if self._can_continue(sender, upload):
             self._charge(upload, received_bytes + limits.SOCKET_READ_BYTES)
             return None
+        # Pause the upload. `_has_waiters` wakes `watch`, which frees memory by disconnecting stalled senders.
         upload.resume_event = self._new_event()
         self._waiting[upload.is_large][sender] = upload
         self._has_waiters.set()
@@ -137,7 +141,7 @@ class ReceiveBudget:
             self._resume_waiters()
 
     async def watch(self, sleep: Callable[[float], Awaitable[object]]) -> None:
-        """Run until cancelled, and abort stalled uploads while other senders are paused."""
+        """Run until cancelled, and abort stalled uploads while other senders are paused and need their memory."""
         while True:
             await self._has_waiters.wait()
             await sleep(POLL_S)
@@ -157,10 +161,16 @@ class ReceiveBudget:
             upload.abort()
 
     def _charge(self, upload: Upload, size: int) -> None:
+        """Set the upload's share of the budget to ``size`` bytes."""
         self._sizes[upload.is_large] += size - upload.charged_bytes
         upload.charged_bytes = size
 
     def _can_continue(self, sender: Hashable, upload: Upload) -> bool:
+        """Return whether the budget allows one more read of this upload.
+
+        Large uploads must leave a reserve free, which the other uploads can always use. The oldest upload may always
+        continue, so that at least one finishes.
+        """
         size, next_bytes = self.size, limits.SOCKET_READ_BYTES
         if upload.is_large:
             fits = size + next_bytes <= self._limit - self._reserved

@@ -70,7 +70,7 @@ def _match_quoted(text: str) -> str:
 
 def find_key_id(text: str) -> str | None:
     """Return the ID of an API key whose secret or login token appears in the text, or None."""
-    # Group 2 of both patterns is the key's ID.
+    # Both kinds of secret start with "tq", which allows a quick test. In both patterns, group 2 is the key's ID.
     match = _KEY.search(text) or _LOGIN.search(text) if "tq" in text else None
     return None if match is None else match[2]
 

@@ -27,6 +27,7 @@ _SIZE: Final = re.compile(r"(\d{1,18}(?:\.\d{1,9})?)\s*(?:b|([kmgt])(b|ib?))", r
 def parse_seconds(text: str) -> float | None:
     """Return a duration in seconds, or None if ``text`` is not a finite, non-negative duration."""
     normalized = text.strip().lower()
+    # A comma is read as a decimal point below, so reject numbers in which it looks like a thousands separator.
     if _THOUSANDS.search(normalized):
         return None
     try:
