@@ -132,6 +132,7 @@ class Completed(Generic[T]):
         return handle
 
     async def _anext_finished(self) -> TaskHandle[T] | None:
+        """Wait until another task has finished and return its handle, or return None if no task is left."""
         # There is no app if no handles were given.
         if self._app is None:
             return None
@@ -197,6 +198,8 @@ class Completed(Generic[T]):
         """
         is_exhausted = not (self._ready or self._unfinished)
         if is_exhausted or (self._ready and self._ready[0].error is not None):
+            # There is nothing to wait for or to record. Yielding an `Effect` runs its first function in blocking code,
+            # and its second function in a coroutine.
             return (yield Effect(self.next_ended, self._anext_finished))  # type: ignore[no-any-return]
         operation = DurableOperation(context, "as_completed", self._key)
         is_recorded = yield from operation.begin()
@@ -230,6 +233,7 @@ class Completed(Generic[T]):
                 yield flush_step_log(step_log)
             self._deadline_ms = step_log.stored_ms + timeout_ms  # The timeout counts from the record's cluster time.
         if not self._ready:
+            # Register the awaited tasks, the deadline, and whether a trio or anyio timeout surrounds the wait.
             with step_log.waits.awaiting(ActiveWait(self._awaited, self._deadline_ms, has_scope_deadline())):
                 while not (yield from retry_during_outages(step_log, self._poll)):
                     step_log.waits.suspend_if_idle()
@@ -259,6 +263,7 @@ class Completed(Generic[T]):
         finish yet, so the handle is in either ``_ready`` or ``_unfinished``.
         """
         handle = self._unfinished.pop(id, None)
+        # `_awaited` lists the tasks whose end wakes this task if it is suspended.
         self._awaited.pop(to_bytes("id", id), None)
         if handle is None:
             handle = next(ready_handle for ready_handle in self._ready if ready_handle.id == id)

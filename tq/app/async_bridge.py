@@ -97,6 +97,7 @@ async def call_in_thread(function: Callable[[], T], *, is_short: bool = False) -
 
 
 def _shared_limiter() -> Any:
+    """Return the running event loop's limit on concurrent request threads, and create it on first use."""
     import anyio
 
     variable = _limiter_variable()

@@ -89,6 +89,7 @@ class CallLimits:
 
 
 def to_uses(bound: Iterable[Limit]) -> Uses:
+    """Convert the result of ``CallLimits.bind`` to the form that the broker receives."""
     return tuple(
         LimitUse(limit.name, limit.fixed_key, limit.cost_option if isinstance(limit.cost_option, int) else 1)
         for limit in bound

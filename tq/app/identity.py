@@ -123,6 +123,7 @@ def to_bytes(form: Any) -> bytes:
 
 
 def _to_json(value: object, hint: Any, label: str) -> Any:
+    # A time zone is identified by its name.
     if isinstance(value, tzinfo):
         value = str(value)
     try:

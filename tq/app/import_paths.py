@@ -57,6 +57,7 @@ def find_variables(value: object) -> Iterator[tuple[str, str]]:
 
 
 def _look_up(module: str, name: str) -> object:
+    """Return the object with this dotted name in an imported module, or None."""
     try:
         return attrgetter(name)(sys.modules[module])
     except (KeyError, AttributeError):

@@ -76,12 +76,14 @@ class Promise(CopiedByReference, Generic[R]):
         self.queue = str(options.get("queue") or "default")
         # A promise has no function, so a stub supplies the signature from which its types are read.
         definition = Definition(name, _make_signature_stub(name, hint), app.codec)
+        # Reject a value type that cannot be serialized.
         definition.check_declared()
         headers = dict(options.get("headers") or {})
         if isinstance(app.codec, JsonCodec):
             # The JSON Schema of the value travels in a header, so that a form can be shown for it.
             schema = json.dumps(build_schema(definition.result_hint), separators=(",", ":"))
             headers |= {PROMISE_SCHEMA_HEADER: schema} if len(schema) <= SCHEMA_BYTES_MAX else {}
+        # The broker stores a promise as a task that no worker runs. Create that task, and validate its options.
         self._task = _PromiseTask(app, definition, {**options, "headers": headers, "promise": True}, self)
         self._task.check()
         self.import_name = ""  # The promise's name in its module, cached when it is first pickled.
@@ -227,6 +229,7 @@ class _PromiseTask(BoundTask[..., Any]):
 
     def owned_by(self, task_id: str) -> _PromiseTask:
         """Return a copy that the broker cancels if it still has no value when the task ``task_id`` finishes."""
+        # `chosen` holds the task's options, and the option `kept_for` names the owner.
         return _PromiseTask(self.app, self.definition, {**self.chosen, "kept_for": task_id}, self._promise)
 
     def with_key(self, key: str) -> _PromiseTask:

@@ -54,6 +54,8 @@ def _probe(codec: Codec) -> None:
 
 
 class _WatchedCodec:
+    """A codec that notes whether decoding has failed."""
+
     def __init__(self, codec: Codec) -> None:
         self.has_failed = False
         self._codec = codec

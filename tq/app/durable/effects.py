@@ -72,6 +72,7 @@ class Alarm:
             block()
 
     async def _asleep(self, seconds: float | None) -> None:
+        """Sleep on trio or asyncio until ``ring`` is called or ``seconds`` elapse. None means no time limit."""
         library: Any = sys.modules[current_loop_library() or "asyncio"]
         event = self._event = library.Event()
         if seconds is None:

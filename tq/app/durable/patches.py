@@ -62,6 +62,7 @@ def _look_up_patch(name: str, *, is_deprecated: bool) -> bool:
     if step_log is None:
         return True
     with step_log.writer.lock:
+        # Stop the caller if this run of the task has already ended or is stopping.
         step_log.check_open()
         key = digest(b"patch\0", name.encode())
         step_log.look_up(key)  # This marks the patch's record as replayed, if there is one.

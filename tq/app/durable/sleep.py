@@ -91,7 +91,10 @@ def _sleep_durably(context: AttemptContext, for_ms: int | None, until_ms: int | 
 
 
 def _follows(previous_key: bytes, record: StepRecord) -> bool:
-    """Return whether ``record`` is a sleep, of any duration, directly after the step with ``previous_key``."""
+    """Return whether ``record`` is a sleep, of any duration, that came directly after the step with ``previous_key``.
+
+    A replay uses this test to find a sleep's record after the duration in the task's code has changed.
+    """
     if record.kind is not Kind.SLEEP:
         return False
     # A sleep's key is a hash of its duration and the previous step's key, so recomputing the key tests the predecessor.
@@ -136,6 +139,7 @@ def wait_until(operation: DurableOperation, wake_ms: int, sources: Sequence[Sour
 
 
 def _do_nothing(_winner: int | None) -> Effects[None]:
+    """Do nothing. This is the callback that ``watch`` runs when a sleep ends, and a sleep has no value to return."""
     yield from ()
 
 

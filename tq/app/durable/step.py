@@ -127,6 +127,7 @@ class _BaseStep(Generic[P, R]):
             )
         if context is None:
             warn_if_stray(self.identity.name)
+        # No other step is running around this call.
         if CURRENT_STEP.get() is None:
             if context is not None:
                 check_not_dropped(context, self.identity.name)
@@ -285,6 +286,7 @@ class Step(_BaseStep[P, R]):
                 raise _blocking_call_error(self.identity.name)
             return run_effects(limits.run_nested(functools.partial(self.function, *args, **kwargs)))  # type: ignore[no-any-return]
         if current_loop_library():
+            # Reject a call inside a Django transaction, because a rollback would not remove the stored result.
             raise _blocking_call_error(self.identity.name)
         _check_transaction(self.identity.name)
         close_broken_connections()
@@ -317,6 +319,7 @@ class Step(_BaseStep[P, R]):
         return value
 
     def _call_from_thread(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call the step from a thread that the task started, as a child of the branch that created the step."""
         enter_thread(self._creator_branch)
         return self(*args, **kwargs)
 

@@ -16,6 +16,7 @@ _CANONICAL_JSON: Final = json.JSONEncoder(sort_keys=True, ensure_ascii=False, se
 
 
 def digest(*parts: bytes) -> bytes:
+    """Return a fixed-length hash of the concatenated parts. Such hashes identify calls in a step history."""
     return blake2b(b"".join(parts), digest_size=KEY_BYTES).digest()
 
 
@@ -41,6 +42,7 @@ def task_key(type: str, payload: bytes, after: str = "") -> bytes:
 
 
 def group_key(name: str) -> bytes:
+    """Return the key of a group node in a workflow."""
     return digest(name.encode())
 
 
@@ -57,6 +59,7 @@ def batch_key(type: str, payloads: Iterable[bytes]) -> bytes:
 
 
 def submit_key(node_keys: Iterable[bytes]) -> bytes:
+    """Return the key of a submission from the keys of its tasks and groups."""
     return digest(b"submit\0", *node_keys)
 
 

@@ -189,6 +189,7 @@ class StepLimits:
 
 
 def _translate_rejection(error: TqError) -> BaseException:
+    """Return the exception to raise in the task function after the broker has rejected a request about limits."""
     if isinstance(error, StaleFence):
         return Stopped()
     return limits_need_upgrade() if isinstance(error, Unsupported) else error

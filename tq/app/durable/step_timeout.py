@@ -123,6 +123,7 @@ class _StepThread(threading.Thread):
         self._finish()
 
     def _call(self) -> None:
+        """Run the step's function, and keep its result or exception and its duration for the waiting thread."""
         started_ms = self._now_ms()
         try:
             self.value = self._variables.run(self._function)
@@ -134,6 +135,7 @@ class _StepThread(threading.Thread):
         """Record that the function has ended, which prevents any further interrupt, and wake the caller."""
         with self._exit_lock:
             self._has_returned = True
+            # If the thread had timed out, it stops counting toward the limit on abandoned threads.
             _abandoned.discard(self)
         if self._clean_up is not None:
             self._clean_up()

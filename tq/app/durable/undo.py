@@ -97,6 +97,7 @@ def _find_undo_ids(app: AppInterface, context: AttemptContext) -> Effects[set[st
 
     ``run_again`` gives a compensation a new ID, but the step's record still names the original one.
     """
+    # A task that ``run_again`` created has the ID of the task that it reruns in this header.
     ids, previous_id = {context.id}, context.headers.get(RUN_AGAIN_HEADER)
     while previous_id is not None and previous_id not in ids:
         ids.add(previous_id)

@@ -32,6 +32,7 @@ def check_undo(work_name: str, undo: object) -> None:
 
 
 def unfit_arguments_error(step_name: str, undo_name: str, cause: InvalidRequest) -> InvalidRequest:
+    """Return the error for a step whose arguments its compensation has rejected with ``cause``."""
     return InvalidRequest(
         f"cannot start step {step_name}, because its compensation {undo_name} cannot receive its arguments: "
         f"{cause.message.removesuffix('.')}. {RESOURCE_ADVICE}",

@@ -13,6 +13,7 @@ WORDING: Final = "_tq_wording"
 
 
 def is_validation_error(cls: type) -> bool:
+    """Return whether ``cls`` is Pydantic's ``ValidationError``, without importing Pydantic."""
     # A subclass that supplies a stored text is equal to its base.
     return bool(cls == getattr(sys.modules.get("pydantic_core"), "ValidationError", None))
 

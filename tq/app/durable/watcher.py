@@ -131,6 +131,7 @@ class _Watcher:
         return not self._waits
 
     def add(self, wait: _Wait) -> None:
+        """Register a wait and its deadline, and make sure that the polling includes it."""
         self._waits[wait] = None
         self._order[wait] = next(self._numbers)
         if wait.sources:
@@ -146,6 +147,7 @@ class _Watcher:
             self._polling_wait.alarm.ring()
 
     def remove(self, wait: _Wait) -> None:
+        """Unregister a wait that has ended or was interrupted."""
         for waits in (self._waits, self._waits_with_pending_sources, self._unchecked_waits):
             waits.pop(wait, None)
         del self._order[wait]
@@ -164,6 +166,7 @@ class _Watcher:
         """
         while True:
             check_wait(self._step_log.context, awaits_signal=bool(wait.active.signals))
+            # If the task function has already returned without awaiting this wait, log a warning and stop the caller.
             check_not_dropped(wait.operation.context, wait.operation.name)
             self._step_log.check_open()
             if self._ending_wait is wait:
@@ -232,8 +235,12 @@ class _Watcher:
     def _end_earliest_wait(self) -> Effects[bool]:
         """End the wait whose awaited task, signal or deadline became ready first.
 
-        A deadline counts only after all sources have been checked up to its time. A signal is fetched again, because a
-        concurrent call may have consumed it.
+        ``_end_candidates`` is a heap of those events, ordered by the broker's clock. Two kinds of event need a further
+        check:
+
+        - A deadline counts only after the broker has reported on all awaited tasks and signals up to the deadline's
+          time, because one of them may have been ready earlier.
+        - A signal is fetched again, because a concurrent call may have consumed it.
 
         Return True if a wait ended or the heap changed, so that the caller starts a new polling round. Return False if
         no wait can end yet.
@@ -256,6 +263,7 @@ class _Watcher:
                 self._waits_with_pending_sources[wait] = self._unchecked_waits[wait] = None
                 return True
         heapq.heappop(self._end_candidates)
+        # Tell the wait which task or signal ended it, give it the turn to deliver its result, and wake it.
         wait.winner = None if is_deadline else index
         self._ending_wait, self._polling_wait = wait, None
         wait.alarm.ring()
@@ -316,6 +324,7 @@ class _Watcher:
         unfinished = yield from _find_unfinished(source for _wait, _index, source in pending)
         for wait, index, source in pending:
             if source not in unfinished and wait in self._waits:
+                # ``peek(0)`` returns the time at which the source became ready, or None, without waiting.
                 self._store_ready_time(wait, index, (yield from source.peek(0)))
         self._mark_checked(waits)
 

@@ -398,10 +398,12 @@ def _locate_write_error(json_value: Any, error: Exception) -> ConversionError:
 
 
 def _is_raw_bytes(hints: Hints) -> bool:
+    """Return whether the function's only parameter is declared as ``bytes``, so that its payload bypasses JSON."""
     return len(hints) == 1 and next(iter(hints.values())) is bytes
 
 
 def _extract_bytes(arguments: Mapping[str, Any], hints: Hints) -> bytes:
+    """Return a call's single ``bytes`` argument. Raises ``InvalidRequest`` if it is missing or has another type."""
     name = next(iter(hints))
     value = arguments.get(name)
     if isinstance(value, (bytes, bytearray, memoryview)):

@@ -45,6 +45,7 @@ def standardize_step_result(value: Any, hint: Any) -> Any:
 
 
 def encode_coercing(codec: Codec, value: Any, hint: Any) -> tuple[str, bytes]:
+    """Serialize a value like ``codec.encode``, and coerce it if the codec rejects it."""
     return call_coercing(codec.encode, value, hint)[1]
 
 

@@ -716,6 +716,7 @@ class ForwardConverter(Converter):
 
 
 def _convert_child(convert: Callable[[Any], Any], child: Any, key: Any) -> Any:
+    """Convert a container's child. An error gets ``key`` added to its location."""
     try:
         return convert(child)
     except ConversionError as error:

@@ -26,6 +26,7 @@ def format_location(key: object) -> str:
 
 
 def short_repr(value: object) -> str:
+    """Return the value's ``repr``, truncated to 80 characters."""
     text = repr(value)
     return text if len(text) <= 80 else text[:77] + "..."
 

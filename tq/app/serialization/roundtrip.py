@@ -47,6 +47,7 @@ def find_difference(original: Any, restored: Any) -> Problem | None:
     if original is restored:
         return None
     cls = original.__class__
+    # Fast path: common classes, such as strings and dates, have a key function that proves two values identical.
     fast_key = _FAST_COMPARISON_KEYS.get(cls)
     if fast_key is not None and restored.__class__ is cls and fast_key(original) == fast_key(restored):
         return None

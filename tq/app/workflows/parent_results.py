@@ -52,6 +52,7 @@ class ParentResults:
         return self.bind_all(inputs)
 
     async def abind(self, context: AttemptContext) -> dict[str, Any]:
+        """Like ``bind``, but for an ``async def`` function."""
         inputs = context.inputs
         assert inputs is not None, "only a task with inputs binds results to parameters"
         parameter = self._find_iterable_parameter(inputs)
@@ -63,6 +64,7 @@ class ParentResults:
         return self.bind_all(inputs)
 
     def _bind_iterable(self, parameter: ResultParameter, iterable: Any) -> dict[str, Any]:
+        """Return ``{parameter name: iterable}``, or an iterator in its place if the parameter is declared as one."""
         name = parameter.name
         wants_iterator = stream_type(self._hints[name], is_async=self._is_async) in (abc.Iterator, abc.AsyncIterator)
         return {name: (aiter if self._is_async else iter)(iterable) if wants_iterator else iterable}
@@ -146,6 +148,7 @@ def _apply_failure_policy(parameter: ResultParameter, rows: Rows) -> Rows:
 
 @contextmanager
 def _errors_for_argument(name: str) -> Iterator[None]:
+    """Prefix the message of an ``InvalidRequest`` with the argument's name."""
     try:
         yield
     except InvalidRequest as error:

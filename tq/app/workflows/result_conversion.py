@@ -73,6 +73,7 @@ class ResultConverter:
         return result.error if isinstance(result, Parent) and result.error is not None else self.convert(result, hint)
 
     def list_shapes(self, hint: Any) -> list[ListShape]:
+        """Return the ways to build the type ``hint`` from a list of results. The result is cached."""
         cached = self._list_shapes.get(id(hint))
         if cached is None:
             cached = self._list_shapes[id(hint)] = hint, find_list_shapes(hint)

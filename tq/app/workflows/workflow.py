@@ -99,6 +99,7 @@ class Workflow(DeferredResult, AttributeHints, PipeHint, Generic[R_co]):
     _outstanding_in: tuple[bytes, int] | None = None
 
     def __init__(self, nodes: Nodes) -> None:
+        # Each node is one task call or group. Nodes refer to each other by their index in this tuple.
         self.nodes = nodes
 
     def __repr__(self) -> str:
@@ -462,9 +463,11 @@ class Group(Workflow[list[T]]):
         return await super().asubmit(idempotency_key=idempotency_key)  # type: ignore[return-value]
 
     def submit_by(self, task: AttemptRef) -> GroupHandle[T]:
+        """Submit this group as a member of the group that the running ``task`` belongs to."""
         return super().submit_by(task)  # type: ignore[return-value]
 
     async def asubmit_by(self, task: AttemptRef) -> GroupHandle[T]:
+        """Submit this group as a member of the group that the running ``task`` belongs to, from a coroutine."""
         return await super().asubmit_by(task)  # type: ignore[return-value]
 
 

@@ -72,6 +72,8 @@ def describe_error(codec: Codec, error: BaseException, packed: PackedError, *, i
 
 
 class _Describer:
+    """Converts one step's error to nodes."""
+
     def __init__(self, codec: Codec, packed: PackedError, message: str, *, is_plain: bool) -> None:
         self._codec = codec
         self._packed = packed

@@ -115,7 +115,10 @@ class _ErrorPacker:
 
 
 def unpack_error(codec: Codec, packed: list[Any]) -> BaseException | None:
-    """Rebuild an exception from its stored class path, arguments and attributes, or return None without its class."""
+    """Rebuild an exception from its stored class path, arguments and attributes, or return None without its class.
+
+    Attributes that were stored only as text become ``NotStored`` placeholders.
+    """
     class_path, values, attributes = packed
     cls = find_error_class(class_path)
     if cls is None:
@@ -154,6 +157,7 @@ def create_error(cls: type[BaseException], args: list[Any]) -> BaseException:
     The class's own constructor is bypassed, because its parameters may differ from the stored arguments.
     """
     if is_validation_error(cls):
+        # Pydantic's ``ValidationError`` cannot be created in the ordinary way, so it has its own loader.
         return load_validation_error(*args)
     base = _builtin_base(cls)
     try:
@@ -187,6 +191,7 @@ def args_and_attributes(error: BaseException) -> tuple[tuple[Any, ...], dict[str
     reduced: Any = _builtin_base(type(error)).__reduce__(error)
     _cls, args, *state = reduced
     if is_validation_error(type(error)):
+        # Pydantic's ``ValidationError`` does not keep its details in ``args``.
         args = dump_validation_error(error)
     elif isinstance(error, BaseExceptionGroup) and not (len(args) == 2 and args[0] is error.message):
         args = error.message, error.exceptions  # A subclass has other parameters than a plain group.

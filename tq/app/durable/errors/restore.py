@@ -56,6 +56,8 @@ def restore_error(codec: Codec, record: StepRecord) -> BaseException:
 
 
 class _Builder:
+    """Converts the nodes of one record to values."""
+
     def __init__(self, codec: Codec, record: StepRecord) -> None:
         self._codec = codec
         self._record = record
