@@ -101,10 +101,12 @@ def is_in_event_loop() -> bool:
 
 
 def enter_async_handler() -> None:
+    """Count an ``async def`` task handler that has started, so that ``is_in_async_handler`` can detect it."""
     _ACTIVE_HANDLERS.count += 1
 
 
 def exit_async_handler() -> None:
+    """Stop counting an ``async def`` task handler that has finished. See ``enter_async_handler``."""
     _ACTIVE_HANDLERS.count -= 1
 
 

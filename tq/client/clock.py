@@ -38,6 +38,7 @@ class SteadyClock:
     def monotonic_ms(self) -> int:
         """Return the monotonic time in milliseconds, corrected if a test library has frozen or shifted the clock."""
         now_ms = self._read_ms() + self._offset_ms
+        # The clock has advanced, and the periodic check is not due yet.
         if self._last_ms < now_ms < self._next_check_ms:
             self._last_ms = now_ms
             return now_ms

@@ -90,6 +90,7 @@ class KeyedIdGenerator:
         self._numbers = counter()
 
     def take(self, count: int) -> Sequence[int]:
+        """Return the next ``count`` IDs of this key's sequence, as integers."""
         return [self._derive_id(number) for number in islice(self._numbers, count)]
 
     def _derive_id(self, number: int) -> int:

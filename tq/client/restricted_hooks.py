@@ -46,6 +46,7 @@ def deferring() -> Iterator[None]:
 
 
 def is_deferred() -> bool:
+    """Return whether the caller is inside ``deferring``."""
     return _IS_DEFERRED.get()
 
 

@@ -32,6 +32,7 @@ DEPTH_MAX = 8
 
 
 def check_text(field: str, value: Any) -> str:
+    """Return ``value`` if it is a valid Unicode string. Raises ``InvalidRequest``."""
     if not isinstance(value, str):
         raise InvalidRequest.of(field, value, "must be a string")
     if not is_unicode(value):
@@ -40,6 +41,7 @@ def check_text(field: str, value: Any) -> str:
 
 
 def is_unicode(value: str) -> bool:
+    """Return whether a string can be encoded as UTF-8."""
     if value.isascii():
         return True
     try:
@@ -57,6 +59,7 @@ def sanitize_text(field: str, value: Any) -> str:
 
 
 def check_texts(field: str, value: Any) -> list[str]:
+    """Return an iterable of valid strings as a list. Raises ``InvalidRequest``."""
     return [check_text(field, item) for item in check_list(field, value, "a list of strings")]
 
 
@@ -71,6 +74,7 @@ def check_list(field: str, value: Any, expected: str) -> list[Any]:
 
 
 def check_pairs(field: str, value: Any, expected: str) -> list[tuple[Any, Any]]:
+    """Return an iterable of pairs as a list of tuples. Raises ``InvalidRequest``."""
     items = check_list(field, value, expected)
     for pair in items:
         if not isinstance(pair, (tuple, list)) or len(pair) != 2:
@@ -111,6 +115,7 @@ def check_integer(
 
 
 def check_number(field: str, value: Any, maximum: int) -> float:
+    """Return ``value`` as a number from 0 to ``maximum``. Raises ``InvalidRequest``."""
     number = normalize_number(value)
     # This also rejects NaN.
     if isinstance(number, bool) or not isinstance(number, (int, float)) or not 0 <= number <= maximum:
@@ -186,6 +191,7 @@ def absolute_ms(field: str, moment: Any) -> int:
 
 
 def as_bytes(field: str, value: Any) -> bytes:
+    """Convert a bytes-like object to ``bytes``. Raises ``InvalidRequest`` for anything else."""
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
     raise InvalidRequest.of(field, value, "must be bytes. Convert a string with `.encode()`")

@@ -35,6 +35,7 @@ class AsyncioHost:
             raise
 
     async def _run(self, function: Callable[..., Any], started: asyncio.Event) -> None:
+        """Run ``function`` to its end. Set ``started`` once it reports that it has started, or if it fails first."""
         try:
             async with anyio.create_task_group() as group:
                 await group.start(function)
@@ -43,4 +44,5 @@ class AsyncioHost:
             started.set()
 
     async def __aexit__(self, *_error: object) -> None:
+        """Wait for the task to finish, as a task group does, and propagate any exception that it raised."""
         await self._task

@@ -52,6 +52,7 @@ class RoundTrip:
         frame = call.frame or b""
         self.call = call
         self.size = len(frame)
+        # Each permit is a one-item iterator. Only the thread that takes the item may perform that write or read.
         self.write_permit = iter((frame,))
         self.written: list[int] = []  # The number of bytes that the socket accepted.
         self.read_permit = iter((READ_BYTES,))

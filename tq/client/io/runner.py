@@ -71,6 +71,7 @@ class Runner(ABC):
                 return self._pause(wait_ms)
 
     def _open_subscription(self, subscription: Subscription, deadline_ms: int) -> None:
+        """Subscribe and wait for the confirmation. Unsubscribe if that fails or is interrupted."""
         call = self.subscribe(subscription, deadline_ms)
         try:
             self._await_reply(call)

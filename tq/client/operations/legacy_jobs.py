@@ -49,6 +49,7 @@ def job_request(
 
 
 def decode_job(reply: Any) -> Job:
+    """Return the status in the reply to a ``job_request``."""
     if not isinstance(reply, m.BulkReply) or reply.job is None:
         raise ProtocolError("the broker's response is missing the status of the bulk operation")
     return Job.of(reply.job)
@@ -110,6 +111,7 @@ def count_matching(
     and the result then shows that the count is incomplete.
     """
     deadline_ms = operations.clock.monotonic_ms() + limits.DRY_RUN_MS
+    # A cancellation affects unfinished tasks. A retry or purge affects finished ones.
     states = {name for name in STATE_NAMES if (name in FINAL_STATE_NAMES) is (action != "cancel")}
     if action == "retry":
         states.discard("completed")

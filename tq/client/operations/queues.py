@@ -152,6 +152,7 @@ class QueueOperations(BaseOperations):
     def _set_queue(
         self, queue: str, changes: dict[str, Any], by: str | None, timeout: Seconds | None
     ) -> Operation[QueueSettings]:
+        """Send changes that are already in the wire format, and return the queue's new settings."""
         operation_id = self.new_id()  # Lets the broker recognize a resent request.
         check_text("queue", queue)
         author = check_text("by", by or self.caller_name)

@@ -580,6 +580,7 @@ class SessionOperations:
         return results
 
     def _report_one(self, item: OutcomeItem, timeout: Seconds | None) -> Operation[Outcome]:
+        """Report one outcome. Unlike ``report_many``, this raises ``StaleFence``."""
         result = (yield from self.report_many([item], timeout=timeout))[0]
         if isinstance(result, StaleFence):
             raise result
@@ -590,6 +591,7 @@ class SessionOperations:
 
 
 def completed(task: HeldTask, result: Any, content_type: str) -> OutcomeItem:
+    """Build the ``report_many`` item for a task that succeeded."""
     return OutcomeItem(*id_and_fence(task), *encode_result(result, content_type))
 
 
@@ -602,6 +604,7 @@ def encode_result(result: Any, content_type: str) -> outcomes.AttemptOutcome:
 
 
 def failed(task: HeldTask, error: str | BaseException, permanent: bool, retry_after: Seconds | None) -> OutcomeItem:
+    """Build the ``report_many`` item for an attempt that failed."""
     after_ms = None if retry_after is None else duration_ms("retry_after", retry_after)
     return OutcomeItem(
         *id_and_fence(task),
@@ -621,14 +624,17 @@ def describe_error(error: str | BaseException) -> tuple[str, str, str]:
 
 
 def released(task: HeldTask) -> OutcomeItem:
+    """Build the ``report_many`` item that returns a task to its queue."""
     return OutcomeItem(*id_and_fence(task), RELEASE)
 
 
 def snoozed(task: HeldTask, seconds: Seconds) -> OutcomeItem:
+    """Build the ``report_many`` item that postpones a task."""
     return OutcomeItem(*id_and_fence(task), SNOOZE, duration_ms("seconds", seconds))
 
 
 def cancelled(task: HeldTask) -> OutcomeItem:
+    """Build the ``report_many`` item that confirms a cancellation."""
     return OutcomeItem(*id_and_fence(task), CANCELLED)
 
 
