@@ -391,6 +391,7 @@ class CeleryTask(CeleryEmulation, CopiedByReference):
     @property
     def request(self) -> Request:
         """The current attempt's ``Request``. In a direct call, ``called_directly`` is true and ``id`` is None."""
+        # ``depth`` is above 0 while this thread is calling the task directly, as in ``add(1, 2)``.
         if not getattr(self._direct_calls, "depth", 0):
             try:
                 return Request(current())

@@ -162,6 +162,10 @@ class Signature(Canvas):
         return self.task.with_options(self.options)
 
     def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
+        """Return a workflow that runs this call after the workflow ``before``, if that is given.
+
+        The call receives the result of ``before`` as its first argument, unless the signature is immutable (``si``).
+        """
         task = self.bound()
         if before is None:
             return task.task(*self.args, **self.kwargs)
@@ -232,6 +236,7 @@ def build_starmap(task: SignatureTask, items: Iterable[Any]) -> group:
 def chunks(task: SignatureTask, items: Iterable[Any], size: int) -> group:
     """Return a group with one call of ``task`` for each tuple of arguments, nested in groups of up to ``size``."""
     rest = iter(items)
+    # Take `size` items at a time, until that gives an empty list.
     parts = iter(lambda: list(itertools.islice(rest, size)), [])
     return group([build_starmap(task, part) for part in parts])
 

@@ -39,6 +39,7 @@ def get_client(url: str, options: Mapping[str, Any], ssl: object = None, *, fail
     if client is None:
         # Under gevent or eventlet, tq's client must be adapted to green threads before it is used.
         celery_gevent.adapt_client()
+        # `PINS` records the cluster that this process reached first, so that no client reaches another by accident.
         client = _CLIENTS.setdefault(cache_key, Client(brokers or None, name="celery", pins=PINS, **arguments))
     return client
 
@@ -96,6 +97,7 @@ def _is_same_cluster(brokers: str, backend: str) -> bool:
 
 
 def _build_client_arguments(url: str, options: Mapping[str, Any], ssl: object) -> tuple[str, dict[str, Any]]:
+    """Return the broker addresses and the keyword arguments for ``Client``, from Celery's URL and options."""
     brokers, key = parse_url(url)
     arguments = {name: options[name] for name in CLIENT_OPTIONS if name in options}
     if key is not None:

@@ -63,6 +63,7 @@ def _find_exception_class(name: str) -> type[Exception] | None:
 @cache
 def _combine_classes(tq_class: Any, *other_classes: Any) -> type[Exception] | None:
     """Create a subclass of all the classes, or return None if that is unnecessary or impossible."""
+    # There is nothing to combine if one class already inherits from the other.
     if any(issubclass(error_class, tq_class) or issubclass(tq_class, error_class) for error_class in other_classes):
         return None
     # The class takes its name and module from the first of `other_classes`. `_reduce` makes it picklable.
@@ -81,6 +82,7 @@ def _create_uninitialized(error_class: type[Exception]) -> Any:
 
 
 def _format_message(error: Any) -> str:
+    """Serve as ``__str__`` of a converted error, so that it shows tq's message."""
     return str(error.message)
 
 

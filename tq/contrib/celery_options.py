@@ -132,6 +132,7 @@ def build_give_up_check(options: Mapping[str, Any]) -> Callable[[BaseException],
 
 
 def _reject_unsupported(remaining: Mapping[str, Any]) -> None:
+    """Raise Unsupported for the first option that was not translated, if any."""
     for name, value in remaining.items():
         if name in _FIXED_OPTIONS:
             raise Unsupported(

@@ -102,6 +102,7 @@ def add_error_handlers(api: Starlette) -> None:
 
 
 async def _handle_error(_request: Request, error: Exception) -> JSONResponse:
+    """Convert a ``TqError`` to an RFC 9457 problem response, with ``Retry-After`` if the caller should wait."""
     assert isinstance(error, TqError)
     status = STATUS.get(error.code, 500)
     # Starlette does not log an exception that has a handler.

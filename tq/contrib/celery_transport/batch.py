@@ -30,6 +30,7 @@ class Batch:
         self.channel.basic_publish(message, batch=self, **kwargs)
 
     def add(self, queue: str, message: dict[str, Any]) -> None:
+        """Convert a Celery message to a tq task and add it to the batch. Submit the batch if it is now full."""
         self._tasks.append((self.channel.connection.build_task_spec(queue, message), queue, message))
         if len(self._tasks) >= self._size_max:
             self.flush()

@@ -328,6 +328,8 @@ class Scheduler(beat.Scheduler):
             return None
         ((queue, message),) = channel.captured
         message["headers"].update(id=None, root_id=None, origin=ORIGIN, expires=None)
+        # Remove the tracing headers, which would put all runs into one trace. Headers that the entry sets itself are
+        # kept.
         scheduled_runs.prepare_headers(message["headers"], entry, own_headers)
         # ``NO_TAG`` marks a message that takes its ID from the tq task of each run.
         message["properties"].update(delivery_tag=NO_TAG, correlation_id=None, reply_to=None)

@@ -19,7 +19,10 @@ _METHODS: Final = ("retry", "replace", "add_to_chord")
 
 
 def exempt_continuations() -> None:
-    """Wrap the methods. This has no effect outside a Celery worker, or if they are already wrapped."""
+    """Make Celery's ``retry``, ``replace`` and ``add_to_chord`` publish directly, bypassing the transactional outbox.
+
+    This has no effect outside a Celery worker, or if the methods are already wrapped.
+    """
     if "celery.worker" not in sys.modules:
         return
     from celery.app.task import Task

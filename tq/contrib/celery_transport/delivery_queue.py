@@ -31,6 +31,7 @@ class Inbox(Generic[T]):
             return self._wakeup_sockets[0].fileno()
 
     def put(self, item: T) -> None:
+        """Append an item. If the inbox was empty, make the wakeup socket readable for a watching event loop."""
         with self._changed:
             if self._wakeup_sockets is not None and not self._items:
                 self._wakeup_sockets[1].send(b"\0")

@@ -167,6 +167,7 @@ class MainProcess:
         return not portability.has_child_exited(self.pid)
 
     def on_worker_ready(self) -> None:
+        """Make the main process send the ``worker_ready`` signal, and start responding to ``celery inspect ping``."""
         self._send(READY)
         if self._ping_responder is not None:
             self._ping_responder.start()
@@ -322,7 +323,11 @@ class ForkLoop:
             os.waitpid(pid, 0)
 
     def _handle_command(self) -> bool:
-        """Handle one command from the worker. Returns False if the worker has closed the socket."""
+        """Handle one command from the worker. Returns False if the worker has closed the socket.
+
+        ``START`` forks a task process and responds with its process ID. ``READY`` sends Celery's signal that the worker
+        is ready. ``LOST`` reports a task whose process died. The remaining command announces a graceful shutdown.
+        """
         message, descriptors = _read_message(self._control)
         if message is None:
             return False
@@ -372,6 +377,8 @@ class ForkLoop:
             _exit_process(code)
 
     def _reap(self) -> None:
+        """Collect the child processes that have exited, and send each task process's exit code to the worker."""
+        # Some short-lived children only log a task whose process died. Keep those that are still running.
         self._lost_task_logger_pids = [pid for pid in self._lost_task_logger_pids if not os.waitpid(pid, os.WNOHANG)[0]]
         for pid in list(self._running):
             ended, status = os.waitpid(pid, os.WNOHANG)

@@ -14,7 +14,10 @@ from celery.result import AsyncResult, ResultSet
 
 
 def batch_parent_checks(app: Any) -> None:
-    """Replace the check on the app's own subclass of ``AsyncResult``, so that other apps are not affected."""
+    """Make a Celery app read the states of a result's parent tasks in batches.
+
+    The check is replaced on the app's own subclass of ``AsyncResult``, so that other apps are not affected.
+    """
     app.AsyncResult._maybe_reraise_parent_error = _raise_parent_error
 
 

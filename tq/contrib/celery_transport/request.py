@@ -91,6 +91,7 @@ class Request(request.Request):
         super().on_accepted(pid, time_accepted)
 
     def on_failure(self, exc_info: ExceptionInfo, send_failed_event: bool = True, return_ok: bool = False) -> None:
+        """Note the task's error for the tq broker, let Celery handle the failure, and mark the task as finished."""
         error = unwrap_error(exc_info)
         if self._delivery is not None and not isinstance(error, NON_FAILURE_EXCEPTIONS):
             self._delivery.error = type(error).__name__, str(error), str(exc_info.traceback)
@@ -127,6 +128,11 @@ class Request(request.Request):
         super().terminate(pool, signal)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
+        """Let Celery handle an exceeded time limit.
+
+        A hard limit ends the task. In that case, also note the error and mark the task as finished, so that the failure
+        is reported to the tq broker.
+        """
         if self._delivery is not None and not soft:
             self._delivery.error = "TimeLimitExceeded", f"the task exceeded its time_limit of {timeout} s", ""
         try:

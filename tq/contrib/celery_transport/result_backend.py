@@ -130,6 +130,7 @@ class Results(KeyValueStoreBackend):
         return self._read_keys(self.client, keys)[1]
 
     def set(self, key: str, value: str | bytes) -> None:
+        """Store a value with Celery's expiry time."""
         self.client.update_key_values([("set", key, _to_bytes(value), self.expires or MAX_TTL_S)])
 
     def _set_with_state(self, key: str, value: str | bytes, state: str) -> None:
@@ -319,6 +320,7 @@ class Results(KeyValueStoreBackend):
             self.client.update_key_values([("remove", f"{key}.{number}", None, 0) for number in numbers])
 
     def _load_chord_only_results(self, key: str, count: int) -> dict[str, dict[str, Any]]:
+        """Return the results that chord members with ``ignore_result`` stored only for the chord's body, by task ID."""
         metas = map(self.decode_result, filter(None, self.mget([f"{key}.{number}" for number in range(1, count + 1)])))
         return {meta["task_id"]: meta for meta in metas}
 
@@ -614,6 +616,7 @@ class ThreadState(threading.local):
     on_message: Callable[[dict[str, Any]], object] | None = None
 
     def __init__(self) -> None:
+        # The results of chord members with `ignore_result`, by task ID, while the chord's body is being submitted.
         self.chord_only_results: dict[str, dict[str, Any]] = {}
         self.chords = outbox_chords.OutboxChords()  # The chords that this thread is writing to an outbox.
         self.prefetched_states: dict[str, dict[str, Any]] = {}

@@ -132,6 +132,7 @@ def install() -> None:
 
 
 def _on_task_prerun(task: Any, task_id: str, **_arguments: object) -> None:
+    """Record a starting scheduled run's trace span and Sentry check-in, as ``celery beat`` would have done."""
     request = task.request
     monitoring = getattr(request, HEADER, None)
     if monitoring is None:

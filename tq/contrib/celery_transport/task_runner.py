@@ -62,6 +62,7 @@ class CeleryWorkerApp:
     """Adapts a Celery app to the interface that ``tq.worker.handlers.load`` expects."""
 
     def __init__(self, app: Any) -> None:
+        """Register each task of the Celery ``app`` as a tq handler, and read the app's queues and brokers."""
         app.loader.init_worker()
         # The messages that a task's `retry` and `replace` send must go straight to the broker, and not into the
         # application's database transaction (a transactional outbox).
@@ -260,6 +261,7 @@ def enforce_hard_limit(message: Any, task: Any, seconds: float, context: Any, li
 
 
 def _always_give_up(_error: BaseException) -> str:
+    """Return the reason why tq must not retry after an error. For a Celery task, this applies to every error."""
     return "Celery manages the retries of this task"
 
 

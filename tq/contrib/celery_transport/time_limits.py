@@ -41,6 +41,7 @@ class TimeLimits:
             threading.Thread(target=self._watch, daemon=True).start()
 
     def __exit__(self, *error: object) -> None:
+        """Stop enforcing the limits, and restore the previous signal handler."""
         self._finished.set()
         # The watching thread takes this lock when the hard limit fires, and then exits the process. If that has already
         # begun, block here, so that the task does not also report an outcome.
@@ -54,6 +55,7 @@ class TimeLimits:
 
         The pause lasts at most ``seconds_max``, because the task may hold a lock that the block needs.
         """
+        # With this set, the SIGUSR1 handler waits for `_resumed` instead of raising the soft limit's exception.
         self._pause_s = seconds_max
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
         try:
@@ -62,6 +64,7 @@ class TimeLimits:
             self._resumed.set()
 
     def _watch(self) -> None:
+        """Wait for the task to finish. Interrupt it at the soft limit, and exit the process at the hard limit."""
         waited = 0.0
         if self._soft_s and not (self._hard_s and self._hard_s <= self._soft_s):
             if self._finished.wait(self._soft_s):

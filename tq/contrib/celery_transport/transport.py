@@ -106,6 +106,7 @@ class Transport(virtual.Transport):
         client.info = self._get_redacted_info  # kombu's own description of the connection would reveal the API key.
         self.priorities = options.get("priorities", "rabbitmq")
         self.state = _STATE  # All connections of this process share their declared exchanges and bindings.
+        # Background threads put received tasks, broadcast messages and errors here, for ``drain_events`` to deliver.
         self.inbox: Inbox[tuple[Channel, list[Delivery] | tuple[str, bytes] | TqError]] = Inbox()
         self.subscribers: dict[str, Subscriber] = {}
         self.deleted_queues: deque[str] = deque(maxlen=DELETED_QUEUES_MAX)
@@ -179,6 +180,7 @@ class Transport(virtual.Transport):
         )
 
     def create_client(self) -> Client:
+        """Return a new tq client with this connection's URL, options and TLS settings."""
         return create_client(self._url, self.client.transport_options, self.client.ssl)
 
     @property
@@ -283,6 +285,7 @@ class Transport(virtual.Transport):
         channel.deliver(item)
 
     def register_with_event_loop(self, connection: Transport, loop: Any) -> None:
+        """Make Celery's event loop call ``on_readable`` whenever a received message is waiting in the inbox."""
         loop.add_reader(self.inbox.descriptor, self.on_readable, connection, loop)
         self._wakeup_timer = loop.call_repeatedly(WAKEUP_INTERVAL_S, _do_nothing)
 

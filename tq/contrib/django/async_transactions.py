@@ -54,7 +54,12 @@ class ConnectionHandle:
         return None
 
     def run_blocking(self, action: Callable[[], None]) -> None:
-        """Call ``action`` in a thread where Django allows it to use the connection, and wait for it."""
+        """Call ``action`` in a thread where Django allows it to use the connection, and wait for it.
+
+        If the connection's thread is waiting in ``async_to_sync``, its ``executor`` runs the action. If the connection
+        belongs to this thread but a running event loop hides it (``is_hidden``), a helper thread runs the action,
+        because Django forbids blocking queries on an event loop. Any other connection is used directly.
+        """
         if self.executor is not None:
             _run_in(self.executor, action)
         elif self.is_hidden:

@@ -51,6 +51,7 @@ class Attempt:
         self._is_dry_run = context.step_log is not None and context.step_log.is_dry_run
 
     def call(self) -> Any:
+        """Call the task's function."""
         result = self.result
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
         return result.task.func(*context, *result.args, **result.kwargs)

@@ -20,7 +20,10 @@ _IMMEDIATE_METHODS: Final = {"delay_on_commit": "delay", "apply_async_on_commit"
 
 
 def patch_celery() -> None:
-    """Wrap the methods, unless they are already wrapped, or Celery is not imported and ``TQ_OUTBOX`` is not set."""
+    """Make Celery's ``delay_on_commit`` and ``apply_async_on_commit`` write to tq's transactional outbox.
+
+    This does nothing if they are already wrapped, or if Celery is not imported and ``TQ_OUTBOX`` is not set.
+    """
     if "celery" not in sys.modules and getattr(settings, "TQ_OUTBOX", None) is None:
         return
     try:

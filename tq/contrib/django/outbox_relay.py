@@ -66,6 +66,7 @@ class DjangoDatabase(Database):
         return bool(wrapper.in_atomic_block or (wrapper.connection is not None and not wrapper.autocommit))
 
     def run(self, sql: str, *values: Any) -> list[Any]:
+        """Execute one SQL statement with the parameters ``values``, connecting first if necessary. Return its rows."""
         with self._connected(), self._wrapper.cursor() as cursor, self._wrapper.wrap_database_errors:
             return execute(cursor, sql, values)
 
@@ -120,10 +121,14 @@ class DjangoDatabase(Database):
             yield
 
     def read_only(self) -> AbstractContextManager[None]:
-        """On PostgreSQL, open a transaction even for queries, because that is where tq sets its statement timeouts."""
+        """Open a block for queries, which must not take a write lock.
+
+        On PostgreSQL, the block is still a transaction, because that is where tq sets its statement timeouts.
+        """
         return self.transaction() if self.is_postgresql else nullcontext()
 
     def redact(self, text: str) -> str:
+        """Mask the database's password and secret options in an error message, so that it is safe to show."""
         config = self._wrapper.settings_dict
         return redact_urls.redact(text, [str(config["PASSWORD"] or ""), *redact_urls.list_secrets(config["OPTIONS"])])
 

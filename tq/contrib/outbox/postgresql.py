@@ -116,6 +116,7 @@ class Watchdog:
                     self._shut_down()
 
     def _shut_down(self) -> None:
+        """Shut down the connection's socket, so that the driver's blocked call fails."""
         connection = self._connection()
         if connection is None or connection.closed:
             return
@@ -221,14 +222,17 @@ class Postgresql(Database):
         return isolated_transaction(self)
 
     def read_only(self) -> AbstractContextManager[None]:
+        """Return a transaction for reading. On PostgreSQL, it is the same as a transaction for writing."""
         return isolated_transaction(self)
 
     def redact(self, text: str) -> str:
+        """Return an error message with the database's passwords masked, so that it is safe to show."""
         if self._has_ambiguous_password:
             return f"the details are hidden, because the address has an @ that may be part of a password. {_ESCAPING}"
         return redact_urls.redact(text, [*redact_urls.list_secrets(self._parameters), os.environ.get("PGPASSWORD", "")])
 
     def close(self) -> None:
+        """Stop the thread that enforces timeouts, and close the connection. The next statement opens a new one."""
         self._watchdog.close()
         connection, self._connection = self._connection, None
         if connection is not None:

@@ -212,6 +212,7 @@ class Relay:
         self._stopped.clear()
         self._thread = threading.Thread(target=self._run, name="tq-outbox", daemon=True)
         self._thread.start()
+        # Django's commit hook wakes the relays in this set, so that new rows are sent immediately.
         RUNNING_RELAYS.add(self)
         return self
 
@@ -342,6 +343,7 @@ class Relay:
         self._database.close()
 
     def _should_log(self, problem: str) -> bool:
+        """Return whether a problem should be logged now, which is at most once per ``LOG_INTERVAL_MS``."""
         now_ms = self._clock.monotonic_ms()
         self._logged_ms = {key: at_ms for key, at_ms in self._logged_ms.items() if now_ms - at_ms < LOG_INTERVAL_MS}
         if problem in self._logged_ms:
@@ -358,6 +360,7 @@ class Relay:
             return f"Also, {self._database.describe(error)}"
 
     def _check_schema(self) -> None:
+        """Warn once if the PostgreSQL outbox table still has the NOTIFY trigger of tq 0.3.0."""
         if self._is_schema_checked or not self._database.is_postgresql:
             return
         with self._database.read_only():
@@ -421,7 +424,11 @@ class Relay:
     def _has_work(self) -> bool:
         """Return whether this relay could send a row now. The check does not write to the database.
 
-        As side effects, it ends the skips whose time is up and updates ``_is_holder_skipping_rows``.
+        There must be a row that is not being skipped, and no other relay may hold the lease that permits sending.
+
+        This has two side effects. Rows for full queues and for other clusters are skipped for a limited time, and the
+        skips whose time is up are ended. ``_is_holder_skipping_rows`` is set if another relay holds the lease but
+        leaves a row unsent.
         """
         now_ms = self._clock.wall_ms()
         self._end_expired_skips(now_ms)
@@ -456,6 +463,11 @@ class Relay:
         return True
 
     def _build_sendable_condition(self) -> str:
+        """Return the SQL condition that selects the outbox rows that this relay may send now.
+
+        It excludes rows that have an error, rows that are being skipped, and rows that are meant for another cluster.
+        ``_list_skipped_values`` returns the values for its placeholders.
+        """
         skipped = {"queue": self._skipped_queues, WITHOUT_PARENT_SQL: self._other_cluster_types}
         rows = f" AND seq NOT IN ({_join_numbers(self._skipped_rows)})" if self._skipped_rows else ""
         return f"error IS NULL{rows}" + "".join(
@@ -467,7 +479,12 @@ class Relay:
         return [*self._skipped_queues, *self._other_cluster_types]
 
     def _store_outcomes(self) -> None:
-        """Update the outbox table with the outcome of the last batch, within the caller's transaction."""
+        """Update the outbox table with the outcome of the last batch, within the caller's transaction.
+
+        Delivered rows are deleted, and rejected rows get their error. Before the batch was sent, its rows were marked
+        as possibly sent by setting ``sent_ms``. That mark is removed from the rows that certainly did not reach the
+        brokers.
+        """
         run = self._database.run
         if self._delivered:
             run(f"DELETE FROM tq_outbox WHERE {_build_row_condition(self._delivered)}")
@@ -509,6 +526,7 @@ class Relay:
         return rows
 
     def _reject_corrupt(self, batch_values: list[Any], now_ms: int) -> list[Row]:
+        """Parse the column values of a batch, reject the corrupt rows, and return the valid ones."""
         rows = []
         for values in batch_values:
             try:

@@ -36,7 +36,7 @@ class Lease:
         self._clock = RealClock()
         self._acquired_ms = 0  # The monotonic time since which this relay has held the lease.
         self.is_held = False
-        self.is_requested = False
+        self.is_requested = False  # Whether this relay has asked the holder to hand the lease over.
 
     def is_available(self) -> bool:
         """Check, without writing, that no other relay holds the lease (row 1 of the table).
@@ -79,6 +79,7 @@ class Lease:
         if not was_held:
             self._acquired_ms = self._clock.monotonic_ms()
         self.is_requested = False
+        # This relay had requested the lease and now holds it, so delete its request.
         if holders.get(_REQUEST_ROW) == self._name:
             self._withdraw()
         elif _REQUEST_ROW in holders and self._clock.monotonic_ms() - self._acquired_ms >= HANDOVER_AFTER_MS:
@@ -93,6 +94,7 @@ class Lease:
         return self.is_held
 
     def has_request(self) -> bool:
+        """Return whether any relay has asked the holder to hand the lease over. Such a request is the row with ID 2."""
         return bool(self._run("SELECT 1 FROM tq_outbox_relay WHERE id = 2"))
 
     def request(self) -> None:

@@ -60,6 +60,7 @@ class _BoundOperation:
         self._limits = limits  # Those of model requests.
 
     async def __call__(self, params: Any, *, config: object = None) -> Any:
+        """Run a Pydantic AI operation as a durable step, or replay its stored result, and return the decoded result."""
         operation_id = self.operation.operation_id
         if isinstance(operation_id, ModelRequestId):
             payload = await self._request(params, is_streamed=operation_id.streaming)

@@ -130,6 +130,7 @@ class Steps(BaseDurabilityCapability[Any]):
         """
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Callable[[], Awaitable[Any]]) -> Any:
+        """Run the agent, and register the run meanwhile, so that its steps can look up which run they belong to."""
         with self._runs.track(ctx):
             return await super().wrap_run(ctx, handler=handler)
 
@@ -165,6 +166,7 @@ class Steps(BaseDurabilityCapability[Any]):
             super()._bind_models(agent)
 
     def _model_id_for_request(self, ctx: RunContext[Any], request_context: ModelRequestContext) -> str:
+        """Return the ID by which the step for this request refers to its model. This overrides a Pydantic AI hook."""
         return self._find_model_id(request_context.model)
 
     def _find_model_id(self, model: Model) -> str:
@@ -196,6 +198,7 @@ class Steps(BaseDurabilityCapability[Any]):
         return await super()._resolve_model_for_request(model_id, run_context)
 
     def _model_stream_event_handler(self) -> Callable[..., Awaitable[None]]:
+        """Return the callback for a streamed model response, which publishes the text as the task's partial results."""
         return _stream_text
 
 

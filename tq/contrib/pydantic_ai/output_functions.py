@@ -111,6 +111,7 @@ class _OutputToolset(ExternalToolset[Any]):
                 raise ModelRetry(error.__cause__.message) from error
             raise
         finally:
+            # Move the new messages to the step, which stores them and then returns them to the run.
             for message in [message for message in pending if message.enqueue_id not in earlier_ids]:
                 self._ctx.dequeue(message.enqueue_id)
                 step_ctx.enqueue(*message.messages, priority=message.priority, placement=message.placement)

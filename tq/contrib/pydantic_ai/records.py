@@ -30,6 +30,7 @@ class _Codec:
         return _adapter(tp).dump_python([value], mode="json", by_alias=tp is CallToolResult or None)[0]
 
     def load(self, tp: Any, payload: Any) -> Any:
+        """Convert JSON data to a value of type ``tp``. The adapter handles lists, so the data is wrapped in one."""
         return _adapter(tp).validate_python([payload])[0]
 
 

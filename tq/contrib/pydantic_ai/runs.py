@@ -77,6 +77,7 @@ def _to_json(value: object, **options: Any) -> Any:
 
 
 def strip_volatile_fields(value: Any) -> Any:
+    """Return a copy of JSON-encoded model messages without the fields that differ on each replay."""
     if isinstance(value, dict):
         return {key: strip_volatile_fields(item) for key, item in value.items() if key not in _VOLATILE_FIELDS}
     return [strip_volatile_fields(item) for item in value] if isinstance(value, list) else value
@@ -140,6 +141,7 @@ class Runs:
     """The runs of the agents that share one ``Steps`` object."""
 
     def __init__(self, key: RunKey | None) -> None:
+        # The user's ``key`` option, which identifies a run instead of its prompt, or None.
         self._key = key
         # The runs in progress, by the identity of their task's context and Pydantic AI's run ID.
         self._active: dict[tuple[int, str | None], Run] = {}
@@ -158,6 +160,7 @@ class Runs:
             yield
             return
         run = self._create(ctx)
+        # ``count_call`` returns how many runs with this identity the task has started before.
         run.identity = occurrence_key(run.identity, context.ensure_step_log().count_call(run.identity, None))
         key = (id(context), ctx.run_id)
         self._active[key] = run
@@ -188,6 +191,7 @@ class Runs:
         return self._active.get((id(context), ctx.run_id)) or self._create(ctx)
 
     def _create(self, ctx: RunContext[Any]) -> Run:
+        """Create the state of an agent run, with hashes that identify the run in a replay."""
         if self._key is not None:
             value = _to_json(self._key(ctx) if callable(self._key) else self._key)
         elif ctx.prompt is None or isinstance(ctx.prompt, str):

@@ -30,6 +30,7 @@ class ToolSteps(AbstractCapability[Any]):
         self._make_durable = make_durable
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
+        """Wrap an agent run's toolset so that each tool call becomes a step, whose result is stored for replays."""
         if task_context() is not None:
             # The tools run in other coroutines, but their errors are raised in this one. tq tracks which coroutine
             # catches a step's error, so register this coroutine now, before the others are started from it.
