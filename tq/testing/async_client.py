@@ -70,6 +70,7 @@ class SimulatedAsyncDriver(AsyncRunner):
         return unwrap_reply(call)
 
     async def _perform(self, effect: Effect, started_calls: list[Call]) -> Any:
+        """Perform one effect of a client operation. A ``TimeSkip``, which only simulations use, advances time."""
         if isinstance(effect, TimeSkip):
             return await self.sync_driver.wait_until(effect.is_done, self.sync_driver.now_ms + effect.wait_ms)
         return await super()._perform(effect, started_calls)

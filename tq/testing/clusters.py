@@ -164,6 +164,7 @@ class Cluster(Simulation):
         self._runtime.network.heal()
 
     def _resolve_name(self, node: Any) -> str:
+        """Return the name of a node, a worker or the client, resolving ``"leader"`` to the current leader."""
         if isinstance(node, Worker):
             return node.name
         if node == "leader":

@@ -157,6 +157,8 @@ class ReconnectingConnection:
             return
         self._connection.close()
         self._connection = None
+        # `is_open` means that the handshake had succeeded. In that case the backoff starts again from its minimum, and
+        # the worker is notified of the loss.
         was_open, self.is_open = self.is_open, False
         self._failures = 1 if was_open else self._failures + 1
         # The random number is the jitter of the backoff.

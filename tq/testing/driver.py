@@ -68,6 +68,7 @@ class SimulatedDriver(Runner):
     # ---- callers --------------------------------------------------------------------------------------------
 
     def run(self, operation: Operation[T]) -> T:
+        """Run a client method to its end. Inside ``tq.testing.inline``, also run the tasks that it has submitted."""
         with self._runtime.driving():
             result = super().run(operation)
             self.run_submitted_work()
@@ -135,6 +136,7 @@ class SimulatedDriver(Runner):
             return self._core.start(make_request, deadline_ms, request)
 
     def _await_reply(self, call: Call) -> Any:
+        """Advance the simulation until the call is answered or times out, and return its reply or raise its error."""
         try:
             self._runtime.drive_until(lambda: call.done, virtual_deadline_ms(call))
         except BaseException:
@@ -201,6 +203,7 @@ class SimulatedDriver(Runner):
         return self._runtime.now_ms
 
     def is_quiescent(self, started_ms: int) -> bool:
+        """Return whether nothing in the simulation can make progress, for a wait that began at ``started_ms``."""
         return is_quiescent(self._runtime, started_ms)
 
     def waiting(self, timeout: float | None) -> AbstractContextManager[None]:
@@ -229,6 +232,7 @@ class SimulatedDriver(Runner):
         return rows.get_nowait()
 
     def close(self) -> None:
+        """Close the client, disconnect from the simulated broker, and leave the simulation."""
         self._core.close()
         # Closing ends the open requests. Add their outcomes to the history that the simulation checks.
         self._record_finished_calls()
@@ -240,13 +244,16 @@ class SimulatedDriver(Runner):
 
     @property
     def sleeping(self) -> int:
+        """The number of task handlers' coroutines that are waiting for this client. Deadlock detection counts them."""
         return len(self._sleepers)
 
     @property
     def sessions(self) -> dict[bytes, int]:
+        """The worker sessions that this actor keeps alive automatically, with their lease counts. A client has none."""
         return {}  # The test sends the heartbeats of its own sessions.
 
     def due_ms(self) -> int | None:
+        """Return the virtual time at which this client next has something to do, or None."""
         # ``_wake_ms`` is on the client's monotonic clock, which is ``MONOTONIC_START_MS`` ahead of the virtual time.
         now_ms = self._runtime.now_ms + MONOTONIC_START_MS
         wake_ms = self._wake_ms
@@ -326,6 +333,7 @@ def virtual_deadline_ms(call: Call) -> int | None:
 
 
 def unwrap_reply(call: Call) -> Any:
+    """Return the call's reply, or raise its error."""
     if call.error is not None:
         raise call.error
     return call.reply

@@ -103,9 +103,11 @@ class HandoffLoop(ABC):
         self._pending_calls.append(lambda: self._start(attempt))
 
     def stop(self, attempt: RunningAttempt) -> None:
+        """Queue the cancellation of an attempt's handler, which happens when the loop next runs."""
         self._pending_calls.append(lambda: self._stop(attempt))
 
     def post(self, function: Callable[[], None]) -> None:
+        """Schedule a call for the next time that the loop runs."""
         self._pending_calls.append(function)
 
     @property
@@ -131,6 +133,7 @@ class HandoffLoop(ABC):
         return resources
 
     def close_resources(self, resources: LoopResources) -> None:
+        """Make the coroutine that keeps these resources open close them, and run the loop until it is idle."""
         self._pending_calls.append(resources.close_event.set)
         self._run_until_idle()
 
@@ -185,6 +188,7 @@ class HandoffLoop(ABC):
             self._callbacks.pop(attempt)(attempt, outcome)
 
     def due_ms(self) -> int | None:
+        """Return the virtual time of the paused loop's next timer, or None if it has no timer or is running now."""
         return None if self._is_loop_running else self._deadline_ms
 
     def close(self) -> None:
@@ -282,6 +286,7 @@ class HandoffLoop(ABC):
     # ---- in the loop's thread ---------------------------------------------------------------------------
 
     def time_s(self) -> float:
+        """Return the loop's monotonic time in seconds: the virtual time, plus the value at which all clocks start."""
         return (MONOTONIC_START_MS + self.runtime.now_ms) / 1000
 
     def on_idle(self, deadline_s: float) -> float:
@@ -302,6 +307,7 @@ class HandoffLoop(ABC):
             self.runtime.scheduler.record_activity()
             return EXTERNAL_POLL_S
         self._sleeps_until_s = deadline_s
+        # Convert the timer's time from the loop's monotonic clock to virtual time.
         self._deadline_ms = None if deadline_s == math.inf else ceil_ms(deadline_s) - MONOTONIC_START_MS
         self._simulation_may_run.release()
         self._loop_may_run.acquire()  # This blocks until the simulation lets the loop run again.

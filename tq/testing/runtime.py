@@ -183,7 +183,7 @@ class SimRuntime(SimCluster):
 
     @property
     def true_wall_ms(self) -> int:
-        """The simulation's wall time, from which the nodes' own clocks may differ."""
+        """The simulation's correct Unix time in milliseconds. The nodes' own clocks may differ from it."""
         return self.start_wall_ms + self.now_ms
 
     @property
@@ -292,6 +292,7 @@ class SimRuntime(SimCluster):
 
     @contextmanager
     def _exclusive_access_with_seed_note(self) -> Iterator[None]:
+        """Take exclusive access to the simulation, and add the seed and the virtual time to any invariant violation."""
         try:
             with self.driving():
                 yield
@@ -320,6 +321,7 @@ class SimRuntime(SimCluster):
                 self._advance(self.scheduler.earliest_deadline(end_ms))
 
     def _poll_external(self) -> bool:
+        """Poll the loops for events from threads and sockets, and return whether a task ran."""
         return any(loop.poll_external() for loop in list(self.loops.values()))
 
     def _run_without_time(self, is_done: Callable[[], bool]) -> bool:
@@ -377,10 +379,15 @@ class SimRuntime(SimCluster):
             self._wait_changes += 1
 
     def run(self, for_ms: int) -> None:
+        """Run the simulation for ``for_ms`` virtual milliseconds, with exclusive access for the calling thread."""
         with self.driving():
             super().run(for_ms)
 
     def run_until(self, condition: Callable[[], bool], within_ms: int, what: str) -> int:
+        """Run the simulation until ``condition`` holds, with exclusive access for the calling thread.
+
+        ``within_ms`` is the limit in virtual time, and ``what`` describes the condition in the error if it is exceeded.
+        """
         with self.driving():
             return super().run_until(condition, within_ms, what)
 
@@ -418,6 +425,7 @@ class SimRuntime(SimCluster):
         )
 
     def _due_ms(self) -> int | None:
+        """Return the earliest virtual time at which a node, client, worker or event loop has work, or None."""
         due = [self._node_due_ms(), *[actor.due_ms() for actor in self.actors]]
         due += [loop.due_ms() for loop in self.loops.values()]
         return min((at_ms for at_ms in due if at_ms is not None), default=None)

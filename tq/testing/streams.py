@@ -22,6 +22,7 @@ class StreamWait:
         self._started_ms = runtime.now_ms
 
     def is_ready(self) -> bool:
+        """Return whether new results are available or the task has finished."""
         return self._runtime.streamed_parts[self._id].last > self._after or has_finished(self._runtime, self._id)
 
     @property

@@ -125,6 +125,10 @@ class ThreadScheduler:
         self._sleep(waiter)
 
     def release(self) -> None:
+        """Give up control of the simulation.
+
+        Control passes to a thread whose wait is over, or else to a waiting thread that may advance virtual time.
+        """
         with self._mutex:
             self._give_control_to(
                 (self._find_ready() or self._find_thread_to_advance_time()) if self._waiting else None
@@ -190,6 +194,7 @@ class ThreadScheduler:
 
     @property
     def is_secondary_caller(self) -> bool:
+        """Whether this thread called the simulation while another thread's call to it was still in progress."""
         caller = self._callers.get(threading.get_ident())
         return caller is not None and caller.is_secondary_caller
 
@@ -203,6 +208,7 @@ class ThreadScheduler:
 
     @property
     def waiting_secondary_caller_count(self) -> int:
+        """The number of threads that arrived during another thread's call, and are now waiting for the simulation."""
         return sum(
             caller.is_secondary_caller and thread_id in self._waiting
             for thread_id, caller in list(self._callers.items())
@@ -239,6 +245,7 @@ class ThreadScheduler:
         return None
 
     def _can_advance_time(self, thread_id: int) -> bool:
+        """Return whether a thread may advance virtual time now. The module's docstring has the rules."""
         # ``_callers`` has the threads that are inside a call to the simulation. Other threads are not restricted.
         caller = self._callers.get(thread_id)
         if caller is None:
@@ -297,4 +304,5 @@ class ThreadScheduler:
 
     def _is_user_code_running(self) -> bool:
         """Return whether user code is running, which may be blocked on a thread that is waiting for the simulation."""
+        # User code runs in the thread that has control, and in synchronous task functions (handlers).
         return self.controlling_thread_id != NO_THREAD or self._count_handlers() > 0
