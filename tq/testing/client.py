@@ -150,6 +150,7 @@ class SimulatedEvents(Events):
         timeout: Seconds | None,
         only: EventFilters,
     ) -> None:
+        """``after`` is the position of the last received event, and ``timeout`` limits the wait for each event."""
         super().__init__(driver, operations, id, after, timeout, only)  # type: ignore[arg-type]
         # The base class stores the same driver, but with the type of the real one.
         self._simulated_driver = driver

@@ -41,7 +41,10 @@ class Pause(NamedTuple):
 
 
 def is_paused(task: Task) -> bool:
-    """Return whether a task is paused because its code has diverged from its step history."""
+    """Return whether a task is paused because its code has diverged from its step history.
+
+    Such a task waits for an operator to resolve the mismatch, or for its next automatic try.
+    """
     return task.reason == Reason.DIVERGED
 
 
