@@ -10,6 +10,7 @@ import attrs
 import pytest
 
 from tests.repo.files import ROOT
+from tests.simulation.statemachine.model_formats import FILTERS
 from tq.cli.base import CliEnv
 from tq.cli.options.filters import FilterOptions
 from tq.client.filters import Filters, decode_filters, encode_filters
@@ -82,6 +83,9 @@ def find_missing_layers(name: str) -> list[str]:
         ),
         "tq/statemachine/commands/bulk_jobs.py: FORMAT_BY_FILTER_LENGTH": (
             command != Filter().to_command() and len(command) in FORMAT_BY_FILTER_LENGTH
+        ),
+        "tests/simulation/statemachine/model_formats.py: FILTERS": (
+            command != Filter().to_command() and len(command) in FILTERS
         ),
         "tq/client/filters.py: Filters": name in Filters.__annotations__ and f" {name}: " in Filters.__doc__,
         "tq/client/filters.py: encode_filters": encoded,

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import re
+
 import attrs
 
+from tests.repo.files import ROOT
+from tests.simulation.statemachine.model_formats import TASK_OPTIONS
+from tq.model import declared_options
 from tq.model.task_options import DISPLAYED_FIELDS, FIELDS, FIRST_FORMAT, Option, Spec
 
 IN_ALL_FORMATS = range(Option.CONTENT_TYPE, Option.RESULT_TTL_MS + 1)
@@ -22,6 +27,11 @@ def test_option_has_a_number_a_field_and_a_format() -> None:
         *describe_missing(options, stored, "Spec in tq/model/task_options.py"),
         *describe_missing(stored, options, "Option in tq/model/task_options.py"),
         *describe_missing(options, since, "FIRST_FORMAT in tq/model/task_options.py"),
+        *describe_missing(
+            {Option(option).name.lower() for option in FIRST_FORMAT},
+            {name for names in TASK_OPTIONS.values() for name in names},
+            "TASK_OPTIONS in tests/simulation/statemachine/model_formats.py",
+        ),
     ]
     assert not missing, "\n".join(missing)
 
@@ -43,5 +53,17 @@ def test_option_is_exposed_by_the_client() -> None:
             {field.name for field in attrs.fields(TaskInfo)},
             "TaskInfo in tq/client/task_records.py",
         ),
+    ]
+    assert not missing, "\n".join(missing)
+
+
+def test_declarable_option_is_published_or_warned_about() -> None:
+    from tq.client.task_records import DeclarableOptions
+
+    declarable = set(DeclarableOptions.__annotations__) - {"concurrency", "rate"}  # Those two belong to their keys.
+    documented = set(re.findall(r"`(\w+)`", (ROOT / "docs/reference/declarations.md").read_text("utf-8")))
+    missing = [
+        *describe_missing(declarable, set(declared_options._FIELDS), "_FIELDS in tq/model/declared_options.py"),
+        *describe_missing(declarable, documented, "the first table of docs/reference/declarations.md"),
     ]
     assert not missing, "\n".join(missing)

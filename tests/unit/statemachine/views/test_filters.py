@@ -1,6 +1,4 @@
-"""Decoding filters from requests and commands, including old ones. test_listing.py and test_bulk_jobs.py cover
-matching.
-"""
+"""Decoding filters from requests and commands. test_listing.py and test_bulk_jobs.py cover matching."""
 
 from __future__ import annotations
 
