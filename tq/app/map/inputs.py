@@ -47,19 +47,24 @@ class InputEncoder:
     def __init__(self, task: Mappable, kwargs: Mapping[str, Any]) -> None:
         self._task, self._definition, self._kwargs = task, task.definition, dict(kwargs)
         self._json_defaults: dict[str, Any] = {}
+        self._encodable_defaults: dict[str, Any] = {}
         # A worker with outdated code would use its own defaults. None is not sent, because a decorator may replace it.
+        # Neither is a value that would change on the way, such as a tuple that is declared as a ``Sequence``.
         self._sent_defaults: dict[str, Any] = {}
         hints = task.definition.hints
         for name, value in task.definition.parameters.defaults.items():
             with suppress(InvalidRequest), ordering_sets(SetOrder.SORTED):  # It may be a client or a sentinel.
                 self._json_defaults[name] = identify_value(value, hints.get(name, Any)).full
                 if value is not None:
-                    JSON_CODEC.encode({name: value}, hints)
-                    self._sent_defaults[name] = value
+                    content_type, data = JSON_CODEC.encode({name: value}, hints)
+                    self._encodable_defaults[name] = value
+                    received = JSON_CODEC.decode(data, content_type, hints)[name]
+                    if type(received) is type(value) and received == value:
+                        self._sent_defaults[name] = value
         self.ignored_defaults = task.definition.parameters.defaults.keys() - self._json_defaults.keys() - kwargs.keys()
 
     def hash(self, args: Arguments) -> bytes:
-        bound, hints = self._bind(args)
+        bound, hints = self._bind(args, self._encodable_defaults)
         with ordering_sets(SetOrder.SORTED):
             try:
                 data = self._to_json(bound, hints)
@@ -73,12 +78,12 @@ class InputEncoder:
         spec = self._task._build_batch_spec(args, self._kwargs)
         if not self._sent_defaults:
             return spec
-        content_type, payload = encode_coercing(self._definition.codec, *self._bind(args))
+        content_type, payload = encode_coercing(self._definition.codec, *self._bind(args, self._sent_defaults))
         return attrs.evolve(spec, payload=payload, content_type=content_type)
 
-    def _bind(self, args: Arguments) -> tuple[dict[str, Any], Hints]:
+    def _bind(self, args: Arguments, defaults: dict[str, Any]) -> tuple[dict[str, Any], Hints]:
         bound, hints = self._definition.bind_call(args, self._kwargs)
-        return bound | {name: value for name, value in self._sent_defaults.items() if name not in bound}, hints
+        return bound | {name: value for name, value in defaults.items() if name not in bound}, hints
 
     def _to_json(self, bound: dict[str, Any], hints: Hints) -> bytes:
         bound, (content_type, data) = call_coercing(JSON_CODEC.encode, bound, hints)

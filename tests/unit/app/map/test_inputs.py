@@ -3,7 +3,9 @@
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
+from enum import StrEnum
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -72,6 +74,31 @@ def test_defaults_count_and_are_sent(args, kwargs):
     encoder = encoder_of(function, **kwargs)
     assert encoder.hash(args) == sha256(b'["a", [["n", null], ["prompt", "v1"]], []]').digest()[:16]
     assert b'"prompt":"v1"' in encoder.build_spec(args).payload
+
+
+class Mode(StrEnum):
+    FAST = "fast"
+
+
+@pytest.mark.parametrize(
+    ("hint", "default", "is_sent"),
+    [
+        (Sequence[str], (".png", ".jpg"), False),
+        (str, Mode.FAST, False),
+        (dict[str, Sequence[int]], {"sizes": (1, 2)}, False),
+        (float, 1, True),
+        (tuple[str, ...], (".png", ".jpg"), True),
+        (Mode, Mode.FAST, True),
+        (dict[str, float], {"temperature": 0.5}, True),
+        (Point, Point({"a"}), True),
+    ],
+)
+def test_default_is_sent_only_if_it_arrives_unchanged(hint, default, is_sent):
+    def function(text: str, option: hint = default) -> None: ...
+
+    encoder = encoder_of(function)
+    assert (b'"option"' in encoder.build_spec(("a",)).payload) == is_sent
+    assert encoder.hash(("a",)) == encoder.hash(("a", default))
 
 
 def test_default_of_a_nested_model_counts():
