@@ -195,6 +195,30 @@ def test_dictionary_is_compared_by_its_values(fields, formatter, filter_, stored
         assert (handle.log(), bool(warnings)) == (lines, not lines)
 
 
+def structlog_json():
+    return structlog.stdlib.ProcessorFormatter(processor=structlog.processors.JSONRenderer(default=lambda _value: "?"))
+
+
+@pytest.mark.parametrize("message", ["failed", {"event": "failed"}])
+@pytest.mark.parametrize(
+    ("formatter", "filter_", "last_line"),
+    [
+        (Json, None, "ValueError: hunter2"),
+        (Json, bool, "ValueError: hunter2"),
+        (structlog_json, None, "ValueError: hunter2"),
+        (Redacting, None, "ValueError: ***"),
+        (Redacting, bool, None),
+    ],
+)
+def test_omitted_traceback_is_not_a_redaction(message, formatter, filter_, last_line, warnings):
+    def body() -> None:
+        log.error(message, exc_info=ValueError("hunter2"))
+
+    with running(body, lambda: [console(), file(formatter=formatter, filter_=filter_)]) as handle:
+        last_lines = [line.splitlines()[-1].strip() for line in handle.log()[-1:]]
+    assert (last_lines, bool(warnings)) == ([last_line] if last_line else [], not last_line)
+
+
 @pytest.mark.parametrize("fields", [{"event": "password hunter2"}, {"event": "sign in", "password": "hunter2"}])
 def test_redaction_by_a_structlog_formatter_applies(fields):
     def body() -> None:

@@ -130,7 +130,8 @@ def _redact(context: AttemptContext, text: str, record: logging.LogRecord, other
             redacted = route.format(record)
         except Exception:  # noqa: BLE001, S112 - the formatter may need attributes that its handler's filters add
             continue
-        if _find_shown_values(redacted, record) < _find_shown_values(text, record):
+        values = _list_logged_values(record, redacted)
+        if _find_shown_values(redacted, values) < _find_shown_values(text, values):
             if not isinstance(record.msg, dict) and not _shows(text, record.getMessage()):
                 break  # Both have changed the message, so the other text may have the part that this one hides.
             if route.is_visible and not has_own_filters(route.entry):
@@ -140,9 +141,9 @@ def _redact(context: AttemptContext, text: str, record: logging.LogRecord, other
     return text
 
 
-def _find_shown_values(text: str, record: logging.LogRecord) -> set[int]:
-    """Return the positions of the logged values that a text contains, either literally or quoted."""
-    return {position for position, value in enumerate(_list_logged_values(record)) if _shows(text, value)}
+def _find_shown_values(text: str, values: list[object]) -> set[int]:
+    """Return the positions of the values that a text contains, either literally or quoted."""
+    return {position for position, value in enumerate(values) if _shows(text, value)}
 
 
 def _shows(text: str, value: object) -> bool:
@@ -153,10 +154,14 @@ def _shows(text: str, value: object) -> bool:
     )
 
 
-def _list_logged_values(record: logging.LogRecord) -> list[object]:
-    """Return a record's error and its message. Formatters take a dictionary apart, so its values count separately."""
+def _list_logged_values(record: logging.LogRecord, other_text: str) -> list[object]:
+    """Return a record's error and its message. Formatters take a dictionary apart, so its values count separately.
+
+    The error counts only if ``other_text`` names its class. Many formatters simply omit every traceback.
+    """
     fields = record.msg if isinstance(record.msg, dict) else {"event": record.getMessage()}
-    values: list[object] = [error_of({"exc_info": record.exc_info}) or error_of(fields)]
+    error = error_of({"exc_info": record.exc_info}) or error_of(fields)
+    values: list[object] = [error] if type(error).__name__ in other_text else []
     values += [value for name, value in fields.items() if name not in _METADATA]
     leaves: list[object] = []
     for value in values:
