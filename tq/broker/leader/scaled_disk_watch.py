@@ -7,6 +7,7 @@ space together with the reserve.
 - The space covers the *floor*: a replay of everything since the last checkpoint, and then a purge. A command that would
   add data beyond that is rejected, however small it is.
 - A submission must also leave space for a small result of every unfinished task, so that a full queue can drain.
+- It leaves as much again as the store holds for the application, whose files usually share the disk.
 - The reserve grows before a command is accepted, because another program can take the free space at any time.
 - For the same reason, the reserve releases only what the next write can need, and takes back what a commit has left.
 """
@@ -43,7 +44,8 @@ BASE_BYTES: Final = 2 * limits.MIB  # For the small files, and for the log until
 PAGE_COPIES: Final = 2  # A commit can copy every page, and LMDB reuses the old ones only two commits later.
 PAGE_COPIES_BYTES_MAX: Final = 32 * limits.MIB  # A tight disk is committed too often for more to accumulate.
 RESULT_BYTES: Final = (1 + PAGE_COPIES) * PAGE_ROUNDING * SMALL_ITEM_BYTES
-RESULTS_BYTES_MAX: Final = 80 * limits.MIB  # This keeps a large queue's watermark below 128 MiB.
+RESULTS_BYTES_MAX: Final = 80 * limits.MIB
+SUBMIT_BYTES_MAX: Final = 128 * limits.MIB + RESERVE_BYTES_MAX  # No queue needs more space than with the fixed reserve.
 STEP_BYTES: Final = 512 * limits.KIB  # The reserve has this much to spare, so that it is not resized for every command.
 LOG_ROOM_BYTES: Final = 128 * limits.KIB  # The free space for the next log entries.
 SUBMISSIONS: Final = (c.Submit, c.SubmitGroups)
@@ -72,10 +74,11 @@ def compute_needs(file_bytes: int, used_bytes: int, rows: Mapping[str, int], dir
     copies = min(PAGE_COPIES * used_bytes, PAGE_COPIES_BYTES_MAX)
     results = min(RESULT_BYTES * max(0, rows["tasks"] - rows["ended"]), RESULTS_BYTES_MAX)
     unused = max(0, file_bytes - used_bytes)
+    submit_extra = min(copies + results + 2 * STEP_BYTES + used_bytes, SUBMIT_BYTES_MAX - base)
     return SpaceNeeds(
         floor_bytes=base + max(0, copies - unused),
         # This exceeds the reserve, so a disk that another program has filled is reported as low.
-        submit_bytes=base + max(0, copies + results + 2 * STEP_BYTES - unused),
+        submit_bytes=base + max(0, submit_extra - unused),
         reserve_bytes=base + copies + results + STEP_BYTES,
         backup_bytes=base + copies,
     )
