@@ -41,7 +41,7 @@ class Filters(TypedDict, total=False):
         older_than: Match tasks that finished at least this many seconds ago.
         unique_key: ``"held"`` matches a task if another task holds its unique key, and ``"free"`` matches all other
             tasks. With ``"free"``, a bulk retry gives no key a second holder. Keys with ``during="pending"`` or a
-            ``ttl`` count as free.
+            fixed number of ``seconds`` count as free.
     """
 
     state: str | Iterable[str] | None
