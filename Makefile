@@ -112,7 +112,7 @@ test-integration: $(INSTALLED) $(INSTALLED_SDKS)  ## run the simulations, models
 test-worker: $(INSTALLED)  ## run the worker and durable execution tests [PYTHON=python3.14 VENV=.venv/3.14] [QUICK=1] [RETRY=1]
 	$(PYTEST) $(if $(QUICK),--numprocesses=0 $(QUICK_WORKER_TESTS),--numprocesses=3 $(WORKER_TESTS)) $(RETRY_FAILED)
 
-test-compat: $(INSTALLED) $(if $(QUICK),,$(INSTALLED_SDKS) $(INSTALLED_TYPESCRIPT))  ## run the previous release's own tests against the current code [QUICK=1 runs those that have changed]
+test-compat: $(INSTALLED) $(if $(QUICK),,$(INSTALLED_SDKS) $(INSTALLED_TYPESCRIPT) $(INSTALLED_HOSTS))  ## run the previous release's own tests against the current code [QUICK=1 runs those that have changed]
 	$(BIN)/python -m tests.tools.released_tests $(if $(QUICK),--quick,--processes=4)
 
 test-release: $(INSTALLED) $(INSTALLED_SDKS) $(INSTALLED_TYPESCRIPT) $(INSTALLED_LIBRARIES) $(INSTALLED_HOSTS)  ## run the tests that CI leaves out: older releases, deployments and benchmarks [TESTS=paths] [RETRY=1]
