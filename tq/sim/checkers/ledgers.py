@@ -94,6 +94,7 @@ class AccountHistory:
     signals: list[SentSignal] = attrs.field(factory=list)
     interventions: list[Intervention] = attrs.field(factory=list)
     attempts: list[Attempt] = attrs.field(factory=list)
+    cancelled_ids: set[bytes] = attrs.field(factory=set)  # Whether or not the cancellation was applied.
     _time: int = 0
 
     def tick(self) -> int:
@@ -114,7 +115,8 @@ def check_accounts(
     shared_keys = {history.keys[one.id] for one in history.interventions if one.is_retry}
     exempt = [one for one in accounts if one.key in shared_keys and _claim_index(one.fence) < upgrade_index]
     yield from _check_delivery(history, accounts, {entry for account in exempt for entry in account.unread})
-    yield from _check_order(history, accounts, shared_keys)
+    # A cancellation releases the key. If the task still completes, its replacement may already have later signals.
+    yield from _check_order(history, accounts, shared_keys | {history.keys[id] for id in history.cancelled_ids})
     yield from _check_pauses(history)
     yield from _check_resolutions(history, accounts)
     for account in accounts:

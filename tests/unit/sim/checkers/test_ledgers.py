@@ -66,6 +66,15 @@ def test_retry_lets_two_tasks_share_a_key() -> None:
     assert rules(history, [A], unread=[B], upgrade_index=1) == []
 
 
+def test_replacement_of_a_cancelled_task_may_get_its_unread_signals_late() -> None:
+    history = history_of(cancelled_ids={ID})
+    assert rules(history, [], [B, A]) == ["reordered"], "both were sent to the cancelled task"
+    history.signals[1].receiver = NEXT_ID
+    assert rules(history, [], [B, A]) == []
+    history.cancelled_ids.clear()
+    assert rules(history, [], [B, A]) == ["reordered"]
+
+
 @pytest.mark.parametrize(
     ("next_ms", "resolution", "expected"),
     [
