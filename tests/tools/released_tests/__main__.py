@@ -37,7 +37,8 @@ def run_tests(directory: Path, arguments: Sequence[str]) -> list[str]:
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--cache-clear", "--continue-on-collection-errors"]
     # A renamed name keeps working with a warning, which the release's settings would turn into an error.
     command += ["-W", "default::DeprecationWarning", "--snapshot-warn-unused"]
-    environ = {**os.environ, "PYTHONPATH": str(directory)}
+    # After an edit, Streamlit imports everything on PYTHONPATH again, whereas an installed tq keeps its state.
+    environ = {**os.environ, "PYTHONPATH": str(directory), "STREAMLIT_SERVER_FOLDER_WATCH_BLACKLIST": str(directory)}
     status = subprocess.run([*command, *arguments], cwd=directory, env=environ, check=False).returncode
     failed = retry.read_failed(directory)
     if status != (pytest.ExitCode.TESTS_FAILED if failed else pytest.ExitCode.OK):
