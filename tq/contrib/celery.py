@@ -294,6 +294,7 @@ class CeleryTask(CeleryEmulation, CopiedByReference):
 
     def __reduce__(self) -> str:
         """Pickle the task as a reference to its qualified name, like a function."""
+        # ``find_import_path`` returns the module and the name. Pickle needs only the name.
         return find_import_path(self, (self.__module__, self.__qualname__))[1]
 
     @property

@@ -79,6 +79,7 @@ class SimulatedAsyncDriver(AsyncRunner):
         await self.sync_driver.wait_until(lambda: False, self.sync_driver.now_ms + wait_ms)
 
     def _give_up(self, calls: list[Call]) -> None:
+        """Fail the requests that have no reply yet, because their operation has stopped waiting."""
         for call in calls:
             self.sync_driver.end_call(call)
 

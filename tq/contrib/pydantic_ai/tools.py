@@ -24,7 +24,10 @@ class ToolSteps(AbstractCapability[Any]):
     """Wraps all tools of a run, so that toolsets of any class need no ID and can be added at run time."""
 
     def __init__(self, waiting: frozenset[str], runs: Runs, make_durable: MakeDurable) -> None:
-        """``waiting`` names the tools that must not become steps, because they wait for tasks or contain steps."""
+        """Create the capability (Pydantic AI's term for an agent's plug-in).
+
+        ``waiting`` names the tools that must not become steps, because they wait for tasks or contain steps.
+        """
         self._waiting = waiting
         self._runs = runs
         self._make_durable = make_durable

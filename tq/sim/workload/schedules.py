@@ -39,7 +39,7 @@ class ScheduleAdmin(Actor):
         elif self.workload.is_draining:
             if not self._is_removed:
                 self._change(self.random.bytes(16), "remove")
-        elif not self._is_created or self.chance(1):
+        elif not self._is_created or self.chance(1):  # In 1% of the calls.
             self._change(self.random.bytes(16), "set")
 
     def _change(self, operation: bytes, action: str) -> None:

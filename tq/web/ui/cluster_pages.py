@@ -227,10 +227,12 @@ def _filter_marks(history: History, status: ClusterStatus | None, queue: str | N
 
 
 def _sort_by_wait(unsorted: Sequence[QueueInfo]) -> list[QueueInfo]:
+    """Sort queues by the age of their oldest pending task, longest wait first, and then by name."""
     return sorted(unsorted, key=lambda queue: (-queue.longest_wait if queue.pending_total else 0.0, queue.name))
 
 
 def _summarize_cluster(status: ClusterStatus, problems: Sequence[Problem]) -> str:
+    """Return the cluster page's headline, with the cluster's health, leader and fault tolerance."""
     if is_embedded_queue(status):
         return format_headline(status)
     for problem in problems:

@@ -74,4 +74,5 @@ def _read_restrictions() -> tuple[object, ...]:
 
 
 def _is_less(limit: int, other: int) -> bool:
+    """Return whether ``limit`` is lower than ``other``, treating ``RLIM_INFINITY`` as unlimited."""
     return limit != resource.RLIM_INFINITY and (other == resource.RLIM_INFINITY or limit < other)
