@@ -199,7 +199,6 @@ def structlog_json():
     return structlog.stdlib.ProcessorFormatter(processor=structlog.processors.JSONRenderer(default=lambda _value: "?"))
 
 
-@pytest.mark.parametrize("message", ["failed", {"event": "failed"}])
 @pytest.mark.parametrize(
     ("formatter", "filter_", "last_line"),
     [
@@ -210,13 +209,25 @@ def structlog_json():
         (Redacting, bool, None),
     ],
 )
-def test_omitted_traceback_is_not_a_redaction(message, formatter, filter_, last_line, warnings):
+def test_traceback_that_is_omitted_from_a_dictionary_is_not_redacted(formatter, filter_, last_line, warnings):
     def body() -> None:
-        log.error(message, exc_info=ValueError("hunter2"))
+        log.error({"event": "failed", "kind": "ValueError"}, exc_info=ValueError("hunter2"))
 
     with running(body, lambda: [console(), file(formatter=formatter, filter_=filter_)]) as handle:
         last_lines = [line.splitlines()[-1].strip() for line in handle.log()[-1:]]
     assert (last_lines, bool(warnings)) == ([last_line] if last_line else [], not last_line)
+
+
+def test_error_that_a_formatter_redacts_without_its_traceback_stays_hidden():
+    class ErrorOnly(logging.Formatter):
+        def format(self, record):
+            return f"{record.getMessage()} ({record.exc_info[1]})".replace("hunter2", "***")
+
+    def body() -> None:
+        log.error("failed", exc_info=ValueError("hunter2"))
+
+    with running(body, lambda: [console(), file(formatter=ErrorOnly)]) as handle:
+        assert handle.log() == ["failed (***)"]
 
 
 @pytest.mark.parametrize("fields", [{"event": "password hunter2"}, {"event": "sign in", "password": "hunter2"}])

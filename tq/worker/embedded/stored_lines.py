@@ -157,11 +157,12 @@ def _shows(text: str, value: object) -> bool:
 def _list_logged_values(record: logging.LogRecord, other_text: str) -> list[object]:
     """Return a record's error and its message. Formatters take a dictionary apart, so its values count separately.
 
-    The error counts only if ``other_text`` names its class. Many formatters simply omit every traceback.
+    A dictionary's error counts only if ``other_text`` has its traceback, which structlog's JSON renderer omits.
     """
     fields = record.msg if isinstance(record.msg, dict) else {"event": record.getMessage()}
     error = error_of({"exc_info": record.exc_info}) or error_of(fields)
-    values: list[object] = [error] if type(error).__name__ in other_text else []
+    is_omitted = isinstance(record.msg, dict) and f"{type(error).__name__}:" not in other_text
+    values: list[object] = [] if is_omitted else [error]
     values += [value for name, value in fields.items() if name not in _METADATA]
     leaves: list[object] = []
     for value in values:
