@@ -7,7 +7,7 @@ space together with the reserve.
 - The space covers the *floor*: a replay of everything since the last checkpoint, and then a purge. A command that would
   add data beyond that is rejected, however small it is.
 - A submission must also leave space for a small result of every unfinished task, so that a full queue can drain.
-- It leaves as much again as the store holds for the application, whose files usually share the disk.
+- Within ``SUBMIT_BYTES_MAX``, it leaves as much again as the store holds for the application's own files.
 - The reserve grows before a command is accepted, because another program can take the free space at any time.
 - For the same reason, the reserve releases only what the next write can need, and takes back what a commit has left.
 """
@@ -45,7 +45,7 @@ PAGE_COPIES: Final = 2  # A commit can copy every page, and LMDB reuses the old 
 PAGE_COPIES_BYTES_MAX: Final = 32 * limits.MIB  # A tight disk is committed too often for more to accumulate.
 RESULT_BYTES: Final = (1 + PAGE_COPIES) * PAGE_ROUNDING * SMALL_ITEM_BYTES
 RESULTS_BYTES_MAX: Final = 80 * limits.MIB
-SUBMIT_BYTES_MAX: Final = 128 * limits.MIB + RESERVE_BYTES_MAX  # No queue needs more space than with the fixed reserve.
+SUBMIT_BYTES_MAX: Final = 128 * limits.MIB  # No queue needs more than the fixed watermark.
 STEP_BYTES: Final = 512 * limits.KIB  # The reserve has this much to spare, so that it is not resized for every command.
 LOG_ROOM_BYTES: Final = 128 * limits.KIB  # The free space for the next log entries.
 SUBMISSIONS: Final = (c.Submit, c.SubmitGroups)

@@ -114,10 +114,10 @@ def test_earlier_reserve_stays_until_the_replay_is_committed(node):
 
 
 def test_no_queue_needs_more_than_the_former_default():
-    assert compute_needs(1 << 40, 1 << 40, {"tasks": 10**9, "ended": 0}).submit_bytes == (128 + 64) * MIB
+    assert compute_needs(1 << 40, 1 << 40, {"tasks": 10**9, "ended": 0}).submit_bytes <= 128 * MIB
 
 
-@pytest.mark.parametrize(("used_mib", "free_mib"), [(1, 1), (20, 20), (100, 100), (128, 128), (1_000, 128)])
+@pytest.mark.parametrize(("used_mib", "free_mib"), [(1, 1), (20, 20), (64, 64), (1_000, 64)])
 def test_backlog_leaves_space_for_the_application(used_mib, free_mib):
     needs = compute_needs(used_mib * MIB, used_mib * MIB, {"tasks": 100, "ended": 0})
     assert needs.submit_bytes - needs.reserve_bytes >= free_mib * MIB
