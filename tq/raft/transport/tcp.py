@@ -117,7 +117,10 @@ class PeerTransport:
         self._failed_attempts = dict.fromkeys(peers, 0)
         self._on_read = on_read
         self._clock = clock
-        self._server_tls, self._client_tls = tls or (None, None)
+        self._server_tls: SSLContext | None = None
+        self._client_tls: SSLContext | None = None
+        if tls is not None:
+            self.use_tls(*tls)
         # Cancelling a peer's scope interrupts its current backoff, connection attempt or connection.
         self._connect_scopes = {peer: trio.CancelScope() for peer in peers}
         self._nursery: trio.Nursery | None = None
