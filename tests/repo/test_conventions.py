@@ -24,6 +24,7 @@ REAL_TIME = [
     "tests/tools/embedded_cost.py",
     "tests/tools/peers/embedded/measure.py",
     "tests/tools/peers/embedded/work.py",
+    "tests/tools/peers/task_path.py",
     "tests/tools/peers/tasks.py",
     "tests/tools/sizing.py",
     "tests/tools/soak/*",
