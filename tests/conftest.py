@@ -104,6 +104,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, N
 def pytest_runtest_setup() -> None:
     # An in-process CLI command silences the client's warnings about long waits.
     logging.getLogger(notices.LOGGER).setLevel(logging.NOTSET)
+    logging.root.setLevel(logging.WARNING)  # Celery's in-process worker leaves it at ERROR.
 
 
 @pytest.fixture
