@@ -11,12 +11,15 @@ from importlib.metadata import version
 from tests.tools.peers import many_submitters, rabbitmq, rounds, tasks
 from tests.tools.peers.common import tq
 from tests.tools.peers.tasks import Peer, Testbed
+from tests.tools.peers.tuning import Tuning, format_tunings
 from tests.tools.peers.zones import Zones, verify_delays
+from tests.tools.performance.common import describe_run_briefly
 from tq.bench.processes import Sandbox
 from tq.bench.submitters import CONNECTIONS
 
 NODES = 3
 TQ, RABBITMQ = "tq, three nodes", "RabbitMQ, three nodes"
+RABBITMQ_SETTINGS = ("--prefetch 500", "--prefetch 500 --batch-acks", "--prefetch 2000 --batch-acks")
 MANY_SUBMITTERS = f"{CONNECTIONS} submitters"
 ZONES_COLUMNS = {"Single submissions (tasks/s)": ",.0f", **tasks.LATENCY_COLUMNS}
 DELAY_COLUMNS = {
@@ -29,9 +32,11 @@ DELAY_COLUMNS = {
 
 def loopback_table(only: str, round_count: int) -> Iterator[str]:
     """Yield the result tables for nodes without added delays."""
-    results = _alternate(_start_on_loopback, only, round_count)
+    tunings: dict[str, Tuning[str]] = {}
+    results = _alternate(partial(_start_on_loopback, tunings), only, round_count)
     yield from rounds.format_medians(results, {**tasks.COLUMNS, f"{MANY_SUBMITTERS} (tasks/s)": ",.0f"})
     yield from _format_ratios(results, (*tasks.RATIO_HEADINGS, MANY_SUBMITTERS))
+    yield from format_tunings(tunings)
     yield from _format_versions(round_count)
 
 
@@ -50,14 +55,17 @@ def zones_table(only: str, round_count: int) -> Iterator[str]:
 
 def _peer(name: str, zones: Zones | None) -> Peer:
     if name == TQ:
-        return Peer(name, "on_tq", tasks.TQ_WORKER, partial(tq, count=NODES, zones=zones))
+        return Peer(name, "on_tq", tasks.TQ_WORKER, partial(tq, count=NODES, zones=zones), settings=tasks.TQ_SETTINGS)
     worker = [sys.executable, "-m", "tests.tools.peers.on_rabbitmq"]
-    return Peer(name, "on_rabbitmq", worker, partial(rabbitmq.start, count=NODES, zones=zones))
+    return Peer(
+        name, "on_rabbitmq", worker, partial(rabbitmq.start, count=NODES, zones=zones), settings=RABBITMQ_SETTINGS
+    )
 
 
-def _start_on_loopback(name: str, sandbox: Sandbox) -> Callable[[], rounds.Figures]:
-    """Start a system, and return a function that measures one round: ``tasks.COLUMNS``, then ``MANY_SUBMITTERS``."""
+def _start_on_loopback(tunings: dict[str, Tuning[str]], name: str, sandbox: Sandbox) -> Callable[[], rounds.Figures]:
+    """Start and tune a system. Return a function that measures ``tasks.COLUMNS``, then ``MANY_SUBMITTERS``."""
     testbed = Testbed(_peer(name, None), sandbox)
+    tunings[name] = testbed.tune()
     connect = many_submitters.connect_to_tq if name == TQ else many_submitters.connect_to_rabbitmq
     return lambda: (*testbed.measure(), testbed.submit_concurrently(connect))
 
@@ -94,5 +102,5 @@ def _format_ratios(results: rounds.Results, headings: tuple[str, ...]) -> Iterat
         yield from rounds.format_ratios(results, [(TQ, RABBITMQ)], headings)
 
 
-def _format_versions(round_count: int) -> tuple[str, str]:
-    return "", f"{round_count} rounds · tq {version('tq')} · pika {version('pika')} · RabbitMQ {rabbitmq.version()}"
+def _format_versions(round_count: int) -> list[str]:
+    return describe_run_briefly(round_count, f"pika {version('pika')}", f"RabbitMQ {rabbitmq.version()}")

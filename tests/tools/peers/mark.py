@@ -11,6 +11,11 @@ DOCUMENT: Document = {f"field{number:02}": "x" * 38 for number in range(20)}
 _pipes: dict[int, int] = {}  # by process ID, because some workers fork
 
 
+def read_worker_size() -> int:
+    """Return the setting that is being measured, for a worker that has no command-line option for it."""
+    return int(os.environ["PEERS_SIZE"])
+
+
 def run_task(document: Document) -> None:
     assert document == DOCUMENT
     ran()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 from typing import Any
@@ -12,7 +13,6 @@ from tests.tools.peers import mark
 
 QUEUE = "peers"
 NACKS_MAX = 10_000
-PREFETCHED = 500
 
 
 def _channel() -> Any:
@@ -47,8 +47,35 @@ def _run(channel: Any, method: Any, _properties: Any, body: bytes) -> None:
     channel.basic_ack(method.delivery_tag)
 
 
+def _consume_in_batches(channel: Any) -> None:
+    """Acknowledge all the messages of each read from the socket with one frame."""
+    tags: list[int] = []
+
+    def run(_channel: Any, method: Any, _properties: Any, body: bytes) -> None:
+        mark.run_task(json.loads(body))
+        tags.append(method.delivery_tag)
+
+    channel.basic_consume(QUEUE, run)
+    while True:
+        channel.connection.process_data_events(time_limit=None)
+        if tags:
+            channel.basic_ack(tags[-1], multiple=True)
+            tags.clear()
+
+
+def _work() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--prefetch", type=int, default=500)
+    parser.add_argument("--batch-acks", action="store_true")
+    options = parser.parse_args()
+    channel = _channel()
+    channel.basic_qos(prefetch_count=options.prefetch)
+    if options.batch_acks:
+        _consume_in_batches(channel)
+    else:
+        channel.basic_consume(QUEUE, _run)
+        channel.start_consuming()
+
+
 if __name__ == "__main__":
-    consuming = _channel()
-    consuming.basic_qos(prefetch_count=PREFETCHED)
-    consuming.basic_consume(QUEUE, _run)
-    consuming.start_consuming()
+    _work()

@@ -22,6 +22,8 @@ import attrs
 
 from tests.tools.peers import rabbitmq, rounds
 from tests.tools.peers.common import ROOT, Runs, tq
+from tests.tools.peers.tuning import Tuning, format_tunings, tune
+from tests.tools.performance.common import describe_run_briefly
 from tq.bench import submitters
 from tq.bench.processes import TQ_COMMAND, Process, ProcessFailed, Sandbox, find_free_ports, pause_while_alive
 
@@ -31,6 +33,8 @@ MEAN_PAUSE_SECONDS = 0.01
 READY_SECONDS_MAX = 30.0
 BIN = Path(sys.executable).parent
 TQ_WORKER = [*TQ_COMMAND, "worker", "tests.tools.peers.on_tq"]
+TQ_SETTINGS = ("-c 4", "-c 16", "-c 32")
+CELERY_SETTINGS = ("-c 2", "-c 2 --prefetch-multiplier 64", "-c 8 --prefetch-multiplier 16")
 LATENCY_HEADINGS = ("Start latency, random arrivals", "Start latency, back to back")
 LATENCY_COLUMNS = {f"{heading} (ms)": ".1f" for heading in LATENCY_HEADINGS}
 RATIO_HEADINGS = ("Submissions", "Throughput", *LATENCY_HEADINGS)
@@ -63,7 +67,7 @@ def comparisons() -> list[list[Peer]]:
         module="on_celery",
         worker=[str(BIN / "celery"), "-A", "tests.tools.peers.on_celery", "worker", "-l", "ERROR"],
         packages=("celery",),
-        settings=("-c 2", "-c 2 --prefetch-multiplier 64", "-c 8 --prefetch-multiplier 16"),
+        settings=CELERY_SETTINGS,
     )
     huey = partial(
         Peer,
@@ -81,7 +85,7 @@ def comparisons() -> list[list[Peer]]:
             celery("Celery on RabbitMQ", broker=partial(rabbitmq.start, count=1)),
         ],
         [
-            Peer("tq, one node", "on_tq", TQ_WORKER, partial(tq, count=1), settings=("-c 4", "-c 16", "-c 32")),
+            Peer("tq, one node", "on_tq", TQ_WORKER, partial(tq, count=1), settings=TQ_SETTINGS),
             Peer("Dramatiq on Redis", "on_dramatiq", dramatiq, redis, ("dramatiq",), ("-t 4", "-t 16", "-t 32")),
             huey("Huey on Redis", broker=redis),
             Peer("RQ on Redis", "on_rq", rq, redis, ("rq",), ("-n 2", "-n 8", "-n 16")),
@@ -94,7 +98,7 @@ class Testbed:
     """One system's running broker, on which each round starts its own workers and submitters."""
 
     def __init__(self, peer: Peer, sandbox: Sandbox) -> None:
-        self.fastest_setting = peer.settings[0]
+        self._fastest_setting = peer.settings[0]
         self._peer = peer
         self._sandbox = sandbox
         self._address = peer.broker(sandbox)
@@ -107,21 +111,24 @@ class Testbed:
             "PYTHONPATH": str(ROOT),
         }
 
-    def tune(self) -> None:
+    def tune(self) -> Tuning[str]:
         """Process one backlog with each of the peer's settings, and keep the fastest."""
-        rates = {}
-        for setting in self._peer.settings:
+
+        def measure_rate(setting: str) -> float:
             count, _fastest_ms = self.submit_singly()
-            rates[setting] = self.drain(count, setting)
+            rate = self.drain(count, setting)
             self._runs.discard_until_quiet()
-            print(f"tuning {self._peer.name}, {setting}: {rates[setting]:,.0f}", file=sys.stderr, flush=True)
-        self.fastest_setting = max(rates, key=lambda setting: rates[setting])
+            return rate
+
+        tuning = tune(self._peer.name, self._peer.settings, measure_rate)
+        self._fastest_setting = tuning.fastest
+        return tuning
 
     def measure(self) -> rounds.Figures:
         """Run one round, and return its figures in the order of ``COLUMNS``. The queue is empty again afterwards."""
         latencies_ms = self.measure_start_latencies()
         count, _fastest_ms = self.submit_singly()
-        return count / SECONDS, self.drain(count, self.fastest_setting), *latencies_ms
+        return count / SECONDS, self.drain(count, self._fastest_setting), *latencies_ms
 
     def measure_start_latencies(self) -> tuple[float, float]:
         """Return the median milliseconds from a submission until the task runs, for each of ``LATENCY_COLUMNS``."""
@@ -231,30 +238,22 @@ def table(only: str, round_count: int) -> Iterator[str]:
     results: rounds.Results = {}
     pairs: list[tuple[str, str]] = []
     packages: set[str] = set()
-    settings: list[str] = []
+    tunings: dict[str, Tuning[str]] = {}
     for ours, *others in comparisons():
         others = [peer for peer in others if only in peer.name or only in ours.name]
         if not others:
             continue
         with ExitStack() as stack:
             testbeds = {peer.name: Testbed(peer, stack.enter_context(Sandbox("tq-peers-"))) for peer in (ours, *others)}
-            for testbed in testbeds.values():
-                testbed.tune()
+            tunings |= {name: testbed.tune() for name, testbed in testbeds.items()}
             results |= rounds.alternate({name: testbed.measure for name, testbed in testbeds.items()}, round_count)
         pairs += [(ours.name, peer.name) for peer in others if peer.syncs_every_write]
-        settings += [_format_settings(peer, testbeds[peer.name].fastest_setting) for peer in (ours, *others)]
         packages.update(name for peer in others for name in peer.packages)
     yield from rounds.format_medians(results, COLUMNS)
     yield ""
     yield from rounds.format_ratios(results, pairs, RATIO_HEADINGS)
-    yield ""
-    yield from rounds.format_heading(["System", "Worker settings tried, with the fastest in bold"])
-    yield from settings
-    versions = [f"{name} {version(name)}" for name in ("tq", *sorted(packages))]
-    yield ""
-    yield " · ".join([f"{round_count} rounds", *versions, f"Redis {redis_version()}", f"RabbitMQ {rabbitmq.version()}"])
-
-
-def _format_settings(peer: Peer, fastest: str) -> str:
-    cells = (f"**`{setting}`**" if setting == fastest else f"`{setting}`" for setting in peer.settings)
-    return rounds.format_row([peer.name, ", ".join(cells)])
+    yield from format_tunings(tunings)
+    versions = [f"{name} {version(name)}" for name in sorted(packages)]
+    yield from describe_run_briefly(
+        round_count, *versions, f"Redis {redis_version()}", f"RabbitMQ {rabbitmq.version()}"
+    )

@@ -16,9 +16,14 @@ SECONDS = 3.0
 
 
 def describe_run(round_count: int) -> list[str]:
-    with tempfile.TemporaryDirectory() as folder:
-        hardware, _load, software, disk = host_info.gather(Path(folder)).format_lines()
+    hardware, _load, software, disk = _inspect_host().format_lines()
     return ["", f"{round_count} rounds · {hardware} · {disk} ·", software]
+
+
+def describe_run_briefly(round_count: int, *versions: str) -> list[str]:
+    host = _inspect_host()
+    hardware = f"{host.cores} cores ({host.processor})"
+    return ["", " · ".join([f"{round_count} rounds", hardware, f"tq {host.libraries['tq']}", *versions])]
 
 
 def format_spread(values: Sequence[float]) -> str:
@@ -28,3 +33,8 @@ def format_spread(values: Sequence[float]) -> str:
         for value in (statistics.median(values), min(values), max(values))
     )
     return "∞" if low == "∞" else f"{median} ({low}–{high})"
+
+
+def _inspect_host() -> host_info.HostInfo:
+    with tempfile.TemporaryDirectory() as folder:
+        return host_info.gather(Path(folder))

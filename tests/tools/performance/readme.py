@@ -14,6 +14,7 @@ from tq.bench import report
 README = ROOT / "README.md"
 MARKERS = "<!-- performance: begin (written by make bench-docs and make bench-peers) -->", "<!-- performance: end -->"
 RATIO = re.compile(r"([\d.]+) \(([\d.]+)–([\d.]+)\)")
+PROCESSOR = re.compile(r" cores \((.+?)\)(?:,| ·)")
 VERSION = re.compile(r"\btq (\d+(?:\.\d+)+)")
 
 
@@ -52,7 +53,14 @@ def format_table(page: str) -> Iterator[str]:
     for comparison in COMPARISONS:
         yield format_row([comparison.label, *(compare(page, comparison, name) for name in CLUSTERS)])
     yield ""
-    yield f"These figures were measured with tq {' and '.join(list_measured_versions(page))}."
+    versions, processors = " and ".join(list_measured_versions(page)), " and ".join(list_processors(page))
+    yield f"These figures were measured with tq {versions} on this hardware: {processors}."
+
+
+def list_processors(page: str) -> list[str]:
+    """Return the processors behind the README's figures. The summary has no footer, and shares that of the curve."""
+    sections = SECTIONS - {"summary"} | {"capacity"}
+    return sorted({name for section in sections for name in PROCESSOR.findall(read_section(page, section))})
 
 
 def list_measured_versions(page: str) -> list[str]:

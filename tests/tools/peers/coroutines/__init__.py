@@ -4,7 +4,5 @@ Each ``on_`` module defines the task, ``connected()`` and ``submit(order)``. A s
 transaction also defines ``submit_in(connection, order)``.
 """
 
-SLOTS = 100
-"""The number of tasks that the worker runs concurrently."""
 TRANSACTION = "transaction"
 """The line that asks the submitting process to use ``submit_in``."""

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from importlib.metadata import distributions, version
+from importlib.metadata import distributions
 from pathlib import Path
 
 import attrs
@@ -22,11 +22,14 @@ import attrs
 from tests.support import postgresql
 from tests.tools.peers import rounds, tasks
 from tests.tools.peers.common import ROOT, Runs, tq
-from tests.tools.peers.coroutines import SLOTS, TRANSACTION
+from tests.tools.peers.coroutines import TRANSACTION
+from tests.tools.peers.tuning import format_tunings, tune
+from tests.tools.performance.common import describe_run_briefly
 from tq.bench.processes import TQ_COMMAND, Process, Sandbox
 from tq.contrib.outbox import create_tables
 
 SECONDS = 2.0
+SLOT_COUNTS = (8, 32, 128)
 LATENCY_SAMPLES = 60
 MEAN_PAUSE_SECONDS = 0.05
 PACKAGE = "tests.tools.peers.coroutines"
@@ -52,9 +55,11 @@ class Setup:
 
 @attrs.frozen
 class Peer:
+    """A system to measure. ``servers`` receives the number of tasks that the worker runs concurrently."""
+
     name: str
     module: str
-    servers: Callable[[Sandbox], AbstractContextManager[Setup]]
+    servers: Callable[[Sandbox, int], AbstractContextManager[Setup]]
     has_transactions: bool = False
 
 
@@ -68,32 +73,37 @@ def peers() -> list[Peer]:
 
 
 @contextmanager
-def on_tq(sandbox: Sandbox) -> Iterator[Setup]:
+def on_tq(sandbox: Sandbox, slots: int) -> Iterator[Setup]:
     with postgresql.postgresql(POSTGRESQL) as server:
         create_tables(server.url)
-        worker = [*TQ_COMMAND, "worker", f"{PACKAGE}.on_tq", "--concurrency", str(SLOTS), "--outbox", server.url]
+        worker = [*TQ_COMMAND, "worker", f"{PACKAGE}.on_tq", "--concurrency", str(slots), "--outbox", server.url]
         yield Setup(worker, {"TQ_BROKERS": tq(sandbox, 1), "PEERS_DATABASE": server.url, "PYTHONPATH": str(ROOT)})
 
 
 @contextmanager
-def on_redis(worker_module: list[str], sandbox: Sandbox) -> Iterator[Setup]:
-    yield Setup([sys.executable, "-m", *worker_module], {"PEERS_BROKER": tasks.redis(sandbox), "PYTHONPATH": PEER_PATH})
+def on_redis(worker_module: list[str], sandbox: Sandbox, slots: int) -> Iterator[Setup]:
+    environ = {"PEERS_BROKER": tasks.redis(sandbox), "PEERS_SIZE": str(slots), "PYTHONPATH": PEER_PATH}
+    yield Setup([sys.executable, "-m", *worker_module], environ)
 
 
 @contextmanager
-def on_procrastinate(_sandbox: Sandbox) -> Iterator[Setup]:
+def on_procrastinate(_sandbox: Sandbox, slots: int) -> Iterator[Setup]:
     with postgresql.postgresql(POSTGRESQL) as server:
         environ = {"PEERS_DATABASE": server.url, "PYTHONPATH": PEER_PATH}
         command = [sys.executable, "-m", "procrastinate", f"--app={PACKAGE}.on_procrastinate.app", "--log-level=error"]
         subprocess.run([*command, "schema", "--apply"], check=True, capture_output=True, env=os.environ | environ)
-        yield Setup([*command, "worker", "--concurrency", str(SLOTS)], environ)
+        yield Setup([*command, "worker", "--concurrency", str(slots)], environ)
 
 
 def table(only: str, round_count: int) -> Iterator[str]:
     """Yield the result tables for tq and for the systems whose name contains ``only``."""
     ours, *others = peers()
     others = [peer for peer in others if only in peer.name]
-    figures = rounds.alternate({peer.name: partial(measure, peer) for peer in (ours, *others)}, round_count)
+    tunings = {
+        peer.name: tune(peer.name, SLOT_COUNTS, partial(measure_throughput, peer), "slots") for peer in (ours, *others)
+    }
+    measurements = {peer.name: partial(measure, peer, tunings[peer.name].fastest) for peer in (ours, *others)}
+    figures = rounds.alternate(measurements, round_count)
     split = len(COLUMNS)
     results = {name: [row[:split] for row in rows] for name, rows in figures.items()}
     yield from rounds.format_medians(results, COLUMNS)
@@ -104,16 +114,21 @@ def table(only: str, round_count: int) -> Iterator[str]:
     transactional = [peer.name for peer in (ours, *others) if peer.has_transactions]
     results = {name: [row[split:] for row in figures[name]] for name in transactional}
     yield from rounds.format_medians(results, TRANSACTION_COLUMNS)
-    yield ""
+    yield from format_tunings(tunings)
     installed = {package.name.lower(): package.version for package in distributions(path=[str(LIBRARIES)])}
     versions = [f"{name} {installed[name]}" for name in ("saq", "arq", "procrastinate")]
     servers = [f"Redis {tasks.redis_version()}", f"PostgreSQL {postgresql.version()}"]
-    yield " · ".join([f"{round_count} rounds", f"tq {version('tq')}", *versions, *servers])
+    yield from describe_run_briefly(round_count, *versions, *servers)
 
 
-def measure(peer: Peer) -> rounds.Figures:
+def measure_throughput(peer: Peer, slots: int) -> float:
+    _submission_rate, throughput = measure(peer, slots, with_latencies=False)
+    return throughput
+
+
+def measure(peer: Peer, slots: int, with_latencies: bool = True) -> rounds.Figures:
     """Start a system and run one round. Return ``COLUMNS``, then ``TRANSACTION_COLUMNS`` if the system has them."""
-    with Sandbox("tq-peers-") as sandbox, peer.servers(sandbox) as setup:
+    with Sandbox("tq-peers-") as sandbox, peer.servers(sandbox, slots) as setup:
         runs = Runs(sandbox.folder)
         environ = {**os.environ, **setup.environ, "PEERS_PIPE": str(runs.path)}
         worker = sandbox.process("worker", setup.worker, environ=environ)
@@ -122,8 +137,9 @@ def measure(peer: Peer) -> rounds.Figures:
             assert submitter.stdout is not None
             count, submission_rate = submitter.stdout.readline().split()
             figures = [float(submission_rate), drain(int(count), runs, worker)]
-            for request in ("", TRANSACTION) if peer.has_transactions else ("",):
-                figures.append(measure_start_latency(request, submitter, runs, worker))
+            if with_latencies:
+                requests = ("", TRANSACTION) if peer.has_transactions else ("",)
+                figures += [measure_start_latency(request, submitter, runs, worker) for request in requests]
         worker.kill_group()
     return figures
 

@@ -4,7 +4,7 @@ import os
 
 import arq
 
-from tests.tools.peers.coroutines import SLOTS
+from tests.tools.peers import mark
 from tests.tools.peers.coroutines.order import Order, run_task
 
 POLL_SECONDS = 0.01  # The default of half a second would limit both the throughput and the latency.
@@ -26,4 +26,5 @@ async def submit(order: Order) -> None:
 
 
 if __name__ == "__main__":  # arq's own command would log two lines for each task.
-    arq.run_worker({"functions": [ran], "redis_pool": redis, "max_jobs": SLOTS, "poll_delay": POLL_SECONDS})
+    slots = mark.read_worker_size()
+    arq.run_worker({"functions": [ran], "redis_pool": redis, "max_jobs": slots, "poll_delay": POLL_SECONDS})

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 import saq
 
-from tests.tools.peers.coroutines import SLOTS
+from tests.tools.peers import mark
 from tests.tools.peers.coroutines.order import Order, run_task
 
 
@@ -14,7 +14,7 @@ async def ran(_context: object, *, order: object) -> None:
 
 
 queue = saq.Queue.from_url(os.environ["PEERS_BROKER"])
-settings = {"queue": queue, "functions": [ran], "concurrency": SLOTS}
+settings = {"queue": queue, "functions": [ran], "concurrency": mark.read_worker_size()}
 connected = nullcontext
 
 

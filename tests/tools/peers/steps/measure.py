@@ -23,9 +23,12 @@ from tests.support import postgresql
 from tests.tools.peers import rounds
 from tests.tools.peers.common import ROOT, Runs, tq
 from tests.tools.peers.steps import FUNCTIONS, restate
+from tests.tools.peers.tuning import format_tunings, tune
+from tests.tools.performance.common import describe_run_briefly
 from tq.bench.processes import TQ_COMMAND, Process, Sandbox
 
 STEPS = 5
+SIZES = (4, 16, FUNCTIONS)
 SECONDS = 5.0
 WARM_SECONDS = 1.5
 LONG_STEPS = 500
@@ -50,35 +53,38 @@ class Peer:
     """A system to measure.
 
     Attributes:
-        server: Starts the server and the workers, given the workers' environment.
+        server: Starts the server and the workers, given the workers' environment and one of ``sizes``.
+        unit: What ``sizes`` count.
         queued: The number of extra functions to keep queued, for systems whose workers have slots.
     """
 
     name: str
     module: str
-    server: Callable[[Sandbox, dict[str, str]], AbstractContextManager[Server]]
+    server: Callable[[Sandbox, dict[str, str], int], AbstractContextManager[Server]]
+    unit: str
+    sizes: tuple[int, ...] = SIZES
     queued: int = 0
 
 
 def peers() -> list[Peer]:
     return [
-        Peer("tq, one node", "on_tq", lambda sandbox, environ: on_tq(sandbox, environ, 1), queued=FUNCTIONS),
-        Peer("tq, three nodes", "on_tq", lambda sandbox, environ: on_tq(sandbox, environ, 3), queued=FUNCTIONS),
-        Peer("Absurd", "on_absurd", on_absurd, queued=FUNCTIONS),
-        Peer("DBOS", "on_dbos", on_dbos),
-        Peer("Restate", "on_restate", on_restate),
+        Peer("tq, one node", "on_tq", partial(on_tq, nodes=1), "slots", queued=FUNCTIONS),
+        Peer("tq, three nodes", "on_tq", partial(on_tq, nodes=3), "slots", queued=FUNCTIONS),
+        Peer("Absurd", "on_absurd", on_absurd, "threads", queued=FUNCTIONS),
+        Peer("DBOS", "on_dbos", on_dbos, "connections"),
+        Peer("Restate", "on_restate", on_restate, "processes", sizes=(1, 2, 4)),
     ]
 
 
 @contextmanager
-def on_tq(sandbox: Sandbox, environ: dict[str, str], nodes: int) -> Iterator[Server]:
+def on_tq(sandbox: Sandbox, environ: dict[str, str], slots: int, nodes: int) -> Iterator[Server]:
     address = tq(sandbox, nodes)
     argv = [
         *TQ_COMMAND,
         "worker",
         "tests.tools.peers.steps.on_tq",
         "--concurrency",
-        str(FUNCTIONS),
+        str(slots),
         "--brokers",
         address,
     ]
@@ -87,7 +93,7 @@ def on_tq(sandbox: Sandbox, environ: dict[str, str], nodes: int) -> Iterator[Ser
 
 
 @contextmanager
-def on_absurd(sandbox: Sandbox, environ: dict[str, str]) -> Iterator[Server]:
+def on_absurd(sandbox: Sandbox, environ: dict[str, str], _threads: int) -> Iterator[Server]:
     with postgresql.postgresql(POSTGRESQL) as server:
         for command in (["init"], ["create-queue", "default"]):
             argv = [str(Path(sys.executable).with_name("absurdctl")), *command, "--database", server.url]
@@ -98,14 +104,14 @@ def on_absurd(sandbox: Sandbox, environ: dict[str, str]) -> Iterator[Server]:
 
 
 @contextmanager
-def on_dbos(_sandbox: Sandbox, _environ: dict[str, str]) -> Iterator[Server]:
+def on_dbos(_sandbox: Sandbox, _environ: dict[str, str], _connections: int) -> Iterator[Server]:
     with postgresql.postgresql(POSTGRESQL) as server:
         yield Server(server.url, (server.pid,))
 
 
 @contextmanager
-def on_restate(sandbox: Sandbox, environ: dict[str, str]) -> Iterator[Server]:
-    yield Server(restate.start(sandbox, environ))
+def on_restate(sandbox: Sandbox, environ: dict[str, str], processes: int) -> Iterator[Server]:
+    yield Server(restate.start(sandbox, environ, processes))
 
 
 class Functions:
@@ -147,25 +153,34 @@ def table(only: str, round_count: int) -> Iterator[str]:
     """Yield the result tables for tq on one node and for the systems whose name contains ``only``."""
     ours, *others = peers()
     others = [peer for peer in others if only in peer.name]
-    results = rounds.alternate({peer.name: partial(measure, peer) for peer in (ours, *others)}, round_count)
+    tunings = {
+        peer.name: tune(peer.name, peer.sizes, partial(measure_rate, peer), peer.unit) for peer in (ours, *others)
+    }
+    measurements = {peer.name: partial(measure, peer, tunings[peer.name].fastest) for peer in (ours, *others)}
+    results = rounds.alternate(measurements, round_count)
     yield from rounds.format_medians(results, COLUMNS)
     yield ""
     pairs = [(ours.name, peer.name) for peer in others if peer.module != ours.module]
     headings = ("Throughput", "CPU time (lower is better)", "Latency (lower is better)")
     yield from rounds.format_ratios(results, pairs, headings)
-    yield ""
-    packages = " · ".join(f"{name} {version(name)}" for name in ("tq", "absurd-sdk", "dbos", "restate-sdk"))
-    yield f"{round_count} rounds · {packages} · PostgreSQL {postgresql.version()} · Restate {restate.version()}"
+    yield from format_tunings(tunings)
+    packages = [f"{name} {version(name)}" for name in ("absurd-sdk", "dbos", "restate-sdk")]
+    servers = [f"PostgreSQL {postgresql.version()}", f"Restate {restate.version()}"]
+    yield from describe_run_briefly(round_count, *packages, *servers)
 
 
-def measure(peer: Peer) -> tuple[float, float, float]:
+def measure_rate(peer: Peer, size: int) -> float:
+    return measure(peer, size)[0]
+
+
+def measure(peer: Peer, size: int) -> tuple[float, float, float]:
     """Start a system, run one round, and return its figures in the order of ``COLUMNS``."""
     with Sandbox("tq-peers-") as sandbox:
         runs = Runs(sandbox.folder)
         calls = sandbox.folder / "calls"
         os.mkfifo(calls)
-        environ = {"PEERS_PIPE": str(runs.path), "PYTHONPATH": str(ROOT)}
-        with peer.server(sandbox, environ) as server, open(os.open(calls, os.O_RDWR), "w") as pipe:
+        environ = {"PEERS_PIPE": str(runs.path), "PEERS_SIZE": str(size), "PYTHONPATH": str(ROOT)}
+        with peer.server(sandbox, environ, size) as server, open(os.open(calls, os.O_RDWR), "w") as pipe:
             environ |= {"PEERS_BROKER": server.address, "TQ_BROKERS": server.address}
             argv = [
                 sys.executable,

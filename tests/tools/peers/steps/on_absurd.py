@@ -9,7 +9,6 @@ from typing import Any
 from absurd_sdk import Absurd
 
 from tests.tools.peers import mark
-from tests.tools.peers.steps import FUNCTIONS
 
 _thread_state = threading.local()
 
@@ -35,5 +34,5 @@ def work() -> None:
 
 
 if __name__ == "__main__":
-    for _ in range(FUNCTIONS):
+    for _ in range(mark.read_worker_size()):
         threading.Thread(target=work).start()

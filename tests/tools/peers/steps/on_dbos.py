@@ -7,13 +7,12 @@ import os
 from dbos import DBOS
 
 from tests.tools.peers import mark
-from tests.tools.peers.steps import FUNCTIONS
 
 DBOS(
     config={
         "name": "peers",
         "system_database_url": os.environ["PEERS_BROKER"],
-        "sys_db_pool_size": FUNCTIONS,
+        "sys_db_pool_size": mark.read_worker_size(),
         "log_level": "ERROR",
     }
 )

@@ -19,7 +19,7 @@ def version() -> str:
     return subprocess.run([PROGRAM, "--version"], capture_output=True, text=True, check=True).stdout.split()[1]
 
 
-def start(sandbox: Sandbox, environ: dict[str, str]) -> str:
+def start(sandbox: Sandbox, environ: dict[str, str], processes: int) -> str:
     """Start both and return the ingress address. ``environ`` is for the worker. Raises ``ProcessFailed``."""
     node, ingress, admin, worker = find_free_ports(4)
     server = sandbox.process(
@@ -43,6 +43,7 @@ def start(sandbox: Sandbox, environ: dict[str, str]) -> str:
         sys.executable,
         "-m",
         "hypercorn",
+        f"--workers={processes}",
         "--bind",
         f"127.0.0.1:{worker}",
         "tests.tools.peers.steps.on_restate:app",
