@@ -11,7 +11,7 @@ from importlib.metadata import version
 from tests.tools.peers import many_submitters, rabbitmq, rounds, tasks
 from tests.tools.peers.common import tq
 from tests.tools.peers.tasks import Peer, Testbed
-from tests.tools.peers.tuning import Tuning, format_tunings
+from tests.tools.peers.tuning import Tuning, format_tunings, tune
 from tests.tools.peers.zones import Zones, verify_delays
 from tests.tools.performance.common import describe_run_briefly
 from tq.bench.processes import Sandbox
@@ -64,10 +64,18 @@ def _peer(name: str, zones: Zones | None) -> Peer:
 
 def _start_on_loopback(tunings: dict[str, Tuning[str]], name: str, sandbox: Sandbox) -> Callable[[], rounds.Figures]:
     """Start and tune a system. Return a function that measures ``tasks.COLUMNS``, then ``MANY_SUBMITTERS``."""
-    testbed = Testbed(_peer(name, None), sandbox)
-    tunings[name] = testbed.tune()
+    peer = _peer(name, None)
+    testbed = Testbed(peer, sandbox)
     connect = many_submitters.connect_to_tq if name == TQ else many_submitters.connect_to_rabbitmq
-    return lambda: (*testbed.measure(), testbed.submit_concurrently(connect))
+    tunings[name] = tune(name, peer.settings, lambda setting: testbed.submit_concurrently(connect, setting)[1])
+
+    def measure() -> rounds.Figures:
+        # A worker can prefetch most of a single submitter's backlog before the clock starts.
+        single_rate, _inflated_throughput, *latencies_ms = testbed.measure()
+        concurrent_rate, throughput = testbed.submit_concurrently(connect, tunings[name].fastest)
+        return single_rate, throughput, *latencies_ms, concurrent_rate
+
+    return measure
 
 
 def _start_in_zones(name: str, sandbox: Sandbox) -> Callable[[], rounds.Figures]:

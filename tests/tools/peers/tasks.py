@@ -116,9 +116,7 @@ class Testbed:
 
         def measure_rate(setting: str) -> float:
             count, _fastest_ms = self.submit_singly()
-            rate = self.drain(count, setting)
-            self._runs.discard_until_quiet()
-            return rate
+            return self.drain(count, setting)
 
         tuning = tune(self._peer.name, self._peer.settings, measure_rate)
         self._fastest_setting = tuning.fastest
@@ -151,23 +149,23 @@ class Testbed:
             count, fastest_ms = submitter.communicate()[0].split()
         return int(count), float(fastest_ms)
 
-    def submit_concurrently(self, connect: Callable[[str], Sequence[submitters.Caller]]) -> float:
-        """Submit for ``SECONDS`` without a worker, and return the tasks per second. Every task must run afterwards."""
+    def submit_concurrently(
+        self, connect: Callable[[str], Sequence[submitters.Caller]], setting: str
+    ) -> tuple[float, float]:
+        """Submit for ``SECONDS`` without a worker, and then run the backlog. Return the tasks per second of each."""
         callers = connect(self._address)
         count = len(submitters.submit_concurrently(callers, time.monotonic() + SECONDS))
-        worker = self._start_worker()
-        self._runs.wait(count + len(callers), worker)
-        self._runs.discard_until_quiet()  # The previous worker may have left unacknowledged tasks behind.
-        stop(worker)
-        return count / SECONDS
+        throughput = self.drain(count + len(callers) - 1, setting)  # Each caller has also sent a warm-up task.
+        return count / SECONDS, throughput
 
     def drain(self, count: int, setting: str = "") -> float:
-        """Run the ``count`` tasks from ``submit_singly`` on a new worker, and return the tasks per second."""
+        """Run a warm-up task and ``count`` more on a new worker, and return the tasks per second."""
         worker = self._start_worker(setting)
         self._runs.wait(1, worker)
         started_s = time.perf_counter()
-        self._runs.wait(count, worker)  # The submitter's warm-up task was the one counted above.
+        self._runs.wait(count, worker)
         drain_s = time.perf_counter() - started_s
+        self._runs.discard_until_quiet()  # The previous worker may have left unacknowledged tasks behind.
         stop(worker)
         return count / drain_s
 

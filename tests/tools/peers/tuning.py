@@ -30,7 +30,7 @@ def tune(
     rates = {}
     for setting in settings:
         rates[setting] = measure_rate(setting)
-        print(f"tuning {name}, {setting} {unit}: {rates[setting]:,.0f}", file=sys.stderr, flush=True)
+        print(f"tuning {name} with {setting}: {rates[setting]:,.0f}", file=sys.stderr, flush=True)
     return Tuning(settings, max(rates, key=rates.__getitem__), unit)
 
 
