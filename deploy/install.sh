@@ -244,10 +244,14 @@ step_worker() {
     fi
     [ ! -e $RUN/restart-workers ] || systemctl try-restart 'tq-worker@*'
     rm -f $RUN/restart-workers
-    systemctl enable --quiet --now "$unit"
+    systemctl start "$unit"
     pid=$(systemctl show --value --property=MainPID "$unit")
     sleep 5
-    [ -d "/proc/$pid" ] || fail "the worker has exited. Run \`journalctl --unit=$unit\`"
+    if [ ! -d "/proc/$pid" ]; then
+        systemctl is-enabled --quiet "$unit" || systemctl stop "$unit" # A misspelled module would restart forever.
+        fail "the worker has exited. Run \`journalctl --unit=$unit\`"
+    fi
+    systemctl enable --quiet "$unit"
     log "the worker was started"
 }
 
@@ -272,7 +276,7 @@ run_on() {
     [[ " localhost 127.0.0.1 $HOSTNAME $(hostname -f 2>/dev/null) $(hostname -I) " != *" $1 "* ]] || shell=(sh -c)
     tar -cC "$WORK" . | "${shell[@]}" "d=\$(mktemp -d) && trap 'rm -rf \"\$d\"' EXIT && trap 'exit 1' HUP INT TERM &&
         cd \"\$d\" && tar -xmo && bash install.sh step ${*:2} </dev/null" ||
-        fail "stopped at $1. Correct the problem above, and repeat the command"
+        fail "stopped at $1. Correct the problem above, and repeat the command${REPEAT_NOTE-}"
 }
 
 # run_on_node DIRECTORY STEP [ARGUMENT]: also sends the configuration and the files that it names by relative paths.
@@ -323,8 +327,9 @@ worker() {
     [[ $2 =~ ^[A-Za-z0-9_.:]+$ ]] || usage
     [ -t 0 ] || url=$(cat)
     [[ $url =~ ^tqs://:tq_[[:alnum:]]+_[[:graph:]]+@[[:graph:]]+$ ]] || fail "standard input has no URL with an API key." \
-        "Pipe it from \`tq keys create --url\`, or from \`tq keys rotate NAME --url\` if the key already exists"
+        "Get one from \`tq keys create --url\`, or from \`tq keys rotate NAME --url\` if the key already exists"
     echo "TQ_BROKERS=$url" >"$WORK/input/worker.env"
+    REPEAT_NOTE=". Reuse the same URL if you have it, because a second key rotation invalidates the oldest secret"
     run_on "$1" worker "$2"
 }
 

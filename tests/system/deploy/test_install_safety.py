@@ -139,6 +139,18 @@ def test_repeat_completes_an_interrupted_key_rotation(cluster: Machines) -> None
     assert cluster.show("MainPID", "tq-worker@tq.samples") == pid
 
 
+def test_worker_that_exits_stays_enabled_only_if_it_was(cluster: Machines) -> None:
+    unit, misspelled = "tq-worker@tq.sample", WORKER.replace("tq.samples", "tq.sample")
+    assert "same URL" in cluster.fail(misspelled)
+    assert cluster.show("UnitFileState", unit) == "disabled"
+    assert cluster.show("ActiveState", unit) in ("inactive", "failed")
+    cluster.run(f"systemctl enable {unit}")
+    cluster.fail(misspelled)
+    assert cluster.show("ActiveState", unit) in ("activating", "active")
+    cluster.run(f"systemctl disable --now {unit}; {WORKER}")
+    assert cluster.show("UnitFileState", "tq-worker@tq.samples") == "enabled"
+
+
 def test_root_follows_no_link_of_the_service_user(cluster: Machines) -> None:
     cluster.run("echo private > ~/target; chown -R tq: /etc/tq; chmod 700 /etc/tq")
     assert "chmod" in cluster.fail(WORKER)  # Taking this directory from the broker would lock it out.

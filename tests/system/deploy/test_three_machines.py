@@ -51,7 +51,7 @@ def test_backup_restores_cluster_after_losing_all_disks(cluster: Machines) -> No
 
 def test_cluster_survives_loss_of_one_machine(cluster: Machines) -> None:
     cluster.eventually("the cluster tolerates a node failure", lambda: "tolerates 1 node failure" in cluster.status())
-    cluster.run("tq keys rotate worker --url | deploy/install.sh worker broker1 tq.samples")
+    cluster.run('url=$(tq keys rotate worker --url); deploy/install.sh worker broker1 tq.samples <<<"$url"')
     cluster.lose("broker2")
     assert "hello" in cluster.run("tq submit --type echo --payload hello --wait")
     cluster.eventually("the failure is detected", lambda: "cannot tolerate a node failure" in cluster.status())
