@@ -38,6 +38,7 @@ from tq.worker.core import (
     WORKER_REJECTED_EVENT,
     WorkerState,
 )
+from tq.worker.logger import FAILED_EVENT
 from tq.worker.session.reports import UNREPORTABLE_EVENT
 from tq.worker.session.retransmit import IN_FLIGHT_MAX
 
@@ -610,6 +611,20 @@ def test_lost_lease_stops_the_handler_and_drops_its_outcome() -> None:
     assert not second.context.cancelled
     rig.core.on_finished(first, STOPPED_OUTCOME)
     assert reports(rig.step()) == []
+
+
+@pytest.mark.parametrize(
+    ("elapsed_ms", "is_lost", "is_logged"), [(2_000, False, True), (2_000, True, True), (1_000, True, False)]
+)
+def test_error_after_a_timeout_is_logged_but_not_sent(elapsed_ms, is_lost, is_logged):
+    rig = CoreRig()
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1, timeout_ms=2_000))
+    rig.advance(elapsed_ms)
+    if is_lost:
+        rig.core.on_heartbeat_reply(rig.core.session, m.HeartbeatReply(1, [], [[task_id(1), 1]], False))
+    rig.core.on_finished(attempt, build_failure("OSError", "read timed out", ""))
+    assert reports(rig.step()) == []
+    assert rig.events().count(FAILED_EVENT) == is_logged
 
 
 def test_lease_lost_after_the_outcome_stops_nothing() -> None:
