@@ -42,7 +42,7 @@ def outcomes(failed, completed):
 # The code, the number of affected tasks, a part of the message, and the situation.
 FINDINGS = [
     ("no_leader", 0, "restart the application", node(leader=None)),
-    ("disk", 0, "disk", node(disk_is_low=True)),
+    ("disk", 0, "schedules", node(disk_is_low=True)),
     ("clock", 0, "clock", node(log_time_ahead_ms=86_400_000)),
     ("warning", 0, "expires", node(warnings=["a key expires"])),
     ("corrupt", 0, "tq restore", node(corrupt_nodes={"n1": "bad page"})),
