@@ -91,7 +91,7 @@ def roll(
     up in time, tq stops and prints the command that resumes the rollout. Without --within, tq also waits for as long as
     a node makes progress in copying the cluster's data.
 
-    Example: tq cluster roll 'ssh {host} sudo upgrade-tq'
+    Example: tq cluster roll 'deploy/install.sh upgrade {host}'
     """
     env = get_env(context)
     timeout_s = times.parse_duration("--within", within) or 0.0

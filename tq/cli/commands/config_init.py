@@ -156,7 +156,8 @@ def write_node_dirs(
     certificate is therefore valid for all hosts, including ``future_hosts``, which will join later.
 
     Raises:
-        ConfigError: The machines cannot form a cluster with the existing nodes. Nothing was written.
+        ConfigError: The machines cannot form a cluster with the existing nodes, or the CA is invalid. Nothing was
+            written.
         OSError: A file cannot be written.
     """
     peers = (*shared.peers, *(machine.peer_entry for machine in machines))
@@ -172,9 +173,15 @@ def write_node_dirs(
     is_new = not shared.peers and all(machine.existing_config is None for machine in machines)
     configurations = []
     for machine in machines:
-        pair = authority.issue(
-            ca.certificate, ca.key, machine.name[:NAME_CHARS_MAX], certificate_hosts, now_s, NODE_VALID_DAYS
-        )
+        try:
+            pair = authority.issue(
+                ca.certificate, ca.key, machine.name[:NAME_CHARS_MAX], certificate_hosts, now_s, NODE_VALID_DAYS
+            )
+        except (ValueError, TypeError) as error:
+            raise ConfigError(
+                f"cannot sign a certificate with {folder / CA_CERT_FILE} and {CA_KEY_FILE}: {error}. After rotating "
+                "the CA, replace both files. Nothing was written"
+            ) from error
         node_dir = folder / machine.name
         node_dir.mkdir()
         settings = "" if machine.existing_config else shared.extra_settings

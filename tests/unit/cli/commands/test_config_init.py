@@ -141,6 +141,16 @@ def test_add_reports_a_name_that_it_cannot_use(tmp_path: Path, options: list[str
     assert load(tmp_path / "broker2" / "broker.toml", {}).config.cluster.name == "shop"
 
 
+def test_add_rejects_the_key_of_another_ca(tmp_path: Path) -> None:
+    old, new = tmp_path / "old", tmp_path / "new"
+    init(old, *HOSTS)
+    init(new, *HOSTS)
+    shutil.copy(new / "ca.pem", old)
+    code, error = init(old, "broker4", "--add")
+    assert (code, "ca.key" in error) == (2, True)
+    assert not (old / "broker4").exists()
+
+
 def test_add_requires_the_ca_key(tmp_path: Path) -> None:
     init(tmp_path, *HOSTS)
     (tmp_path / "ca.key").unlink()

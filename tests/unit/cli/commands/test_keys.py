@@ -74,6 +74,15 @@ def test_stdout_contains_only_the_new_key(client: Any) -> None:
     assert (document["role"], document["key"][:3]) == ("worker", "tq_")
 
 
+@pytest.mark.parametrize(
+    ("first_keep", "second_keep", "is_reported"), [("1d", "2d", True), ("0", "2d", False), ("1d", "0", False)]
+)
+def test_rotate_reports_that_it_ends_an_earlier_secret(client, first_keep, second_keep, is_reported):
+    client.create_key("ci")
+    assert "no longer valid" not in run(client, "keys", "rotate", "ci", "--keep", first_keep).stderr
+    assert ("no longer valid" in run(client, "keys", "rotate", "ci", "--keep", second_keep).stderr) is is_reported
+
+
 def test_rotate_stores_the_new_key_in_the_file(client: Any, tmp_path: Path) -> None:
     file = tmp_path / "ci.key"
     run(client, "keys", "create", "--name", "ci", "--key-file", str(file))
