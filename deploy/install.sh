@@ -244,7 +244,8 @@ step_worker() {
     fi
     [ ! -e $RUN/restart-workers ] || systemctl try-restart 'tq-worker@*'
     rm -f $RUN/restart-workers
-    systemctl start "$unit"
+    systemctl daemon-reload
+    systemctl start "$unit" || true # The check below reports a failure.
     pid=$(systemctl show --value --property=MainPID "$unit")
     sleep 5
     if [ ! -d "/proc/$pid" ]; then
