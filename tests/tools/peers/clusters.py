@@ -67,6 +67,7 @@ def _start_on_loopback(tunings: dict[str, Tuning[str]], name: str, sandbox: Sand
     peer = _peer(name, None)
     testbed = Testbed(peer, sandbox)
     connect = many_submitters.connect_to_tq if name == TQ else many_submitters.connect_to_rabbitmq
+    testbed.measure_start_latencies()  # This declares RabbitMQ's queue, which the prepared frames do not.
     tunings[name] = tune(name, peer.settings, lambda setting: testbed.submit_concurrently(connect, setting)[1])
 
     def measure() -> rounds.Figures:
