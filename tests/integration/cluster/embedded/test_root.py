@@ -29,6 +29,8 @@ from tq.store.lmdb_store import LmdbStore
 from tq.system import RealClock, RealDisk, RealRandom
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="acting as other users needs root")
+# The commands fork before they start a thread, but pytest's process already has some.
+forks = pytest.mark.filterwarnings("ignore::DeprecationWarning:tq.cli.provisioning.file_owner")
 
 OWNER, THIRD = 61_701, 61_702
 TASKS = """
@@ -222,6 +224,7 @@ def test_only_roots_link_leads_to_a_new_queue_in_roots_directory(site):
     assert (site / "empty/users.lock").exists()
 
 
+@forks
 @pytest.mark.parametrize(("directory_owner", "group"), [((OWNER, OWNER), OWNER), ((OWNER, 0), 65_534), ((0, 0), OWNER)])
 def test_offline_work_cannot_regain_root(stopped, directory_owner, group):
     os.chown(stopped, *directory_owner)
@@ -229,6 +232,7 @@ def test_offline_work_cannot_regain_root(stopped, directory_owner, group):
     assert ids == [[OWNER] * 3, [group] * 3, []]
 
 
+@forks
 def test_offline_work_reports_its_error(stopped):
     def fail():
         raise DiskFull("no space")
@@ -237,6 +241,7 @@ def test_offline_work_reports_its_error(stopped):
         run_as_owner(str(stopped), fail)
 
 
+@forks
 def test_doctor_reports_a_directory_that_its_owner_cannot_reach(site, stopped):
     site.chmod(0o700)
     settings = load(None, {}, {"node.data_dir": str(stopped)}).config
