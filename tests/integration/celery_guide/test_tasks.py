@@ -62,11 +62,11 @@ def test_states_of_ignored_forgotten_and_failed_results(page: GuideApp) -> None:
 
 @pytest.mark.short
 def test_on_message_receives_progress(page: GuideApp) -> None:
-    messages: list[str] = []
-    assert (
-        page.progress.delay().get(timeout=TIMEOUT_S, on_message=lambda body: messages.append(body["status"])) == "done"
-    )
-    assert messages == ["PROGRESS", "SUCCESS"]
+    messages = []
+    result = page.progress.delay()
+    assert result.get(timeout=TIMEOUT_S, on_message=messages.append) == "done"
+    # On Redis, Celery also passes on late messages about the tasks of earlier tests.
+    assert [body["status"] for body in messages if body["task_id"] == result.id] == ["PROGRESS", "SUCCESS"]
     messages.clear()
     group(page.progress.s(), page.progress.s())().get(
         timeout=TIMEOUT_S, on_message=lambda body: messages.append(body["status"])
