@@ -55,7 +55,8 @@ def test_the_graph_of_a_chain(page: GuideApp) -> None:
     result.children[0].get(timeout=TIMEOUT_S)
     assert [value for _result, value in result.collect()] == [4, 16]
     last = chain(page.add.s(4, 4), page.mul.s(8), page.mul.s(10))()
-    last.get(timeout=TIMEOUT_S)
+    for step in (last, last.parent, last.parent.parent):  # Celery sends the next task before it stores a result.
+        step.get(timeout=TIMEOUT_S)
     dot = io.StringIO()
     last.parent.parent.graph.to_dot(dot)
     assert dot.getvalue().count("->") == 2

@@ -81,14 +81,17 @@ def test_stopping_broker_sends_goaway_and_responds_to_pending_requests(sandbox: 
         worker.receive(1)
         worker.send(m.ClaimTask(2, session, 1, ["q"], 1, 20_000), m.Ping(3))
         assert [reply.rid for reply in worker.receive(1)] == [3], "the broker has received the claim before the ping"
-        wire.send(*(m.SubmitTask(rid, [encode(Spec(id, "t", b"x"))]) for rid, id in ids.items()))
-        first = wire.receive(1)[0]
+        wire.send(*(m.SubmitTask(rid, [encode(Spec(id, "t", b"x"))]) for rid, id in ids.items()), m.Ping(4))
+        replies = []
+        # A stopping broker need not answer the requests that it has not read yet.
+        while not any(reply.rid == 4 for reply in replies):
+            replies.append(wire.receive(1)[0])
         broker.terminate()
-        replies = [first, *wire.rest()]
+        replies += wire.rest()
         parked = worker.rest()
     assert broker.wait(20) == 0
     assert any(isinstance(reply, m.GoAway) for reply in replies)
-    responses = [reply for reply in replies if not isinstance(reply, m.GoAway)]
+    responses = [reply for reply in replies if not isinstance(reply, m.GoAway) and reply.rid != 4]
     assert {reply.rid for reply in responses} == set(ids), "each request must get a response"
     assert len(responses) == len(ids)
     rejected = {reply.rid for reply in responses if isinstance(reply, m.ErrorReply)}
