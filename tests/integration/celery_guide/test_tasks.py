@@ -68,10 +68,8 @@ def test_on_message_receives_progress(page: GuideApp) -> None:
     # On Redis, Celery also passes on late messages about the tasks of earlier tests.
     assert [body["status"] for body in messages if body["task_id"] == result.id] == ["PROGRESS", "SUCCESS"]
     messages.clear()
-    group(page.progress.s(), page.progress.s())().get(
-        timeout=TIMEOUT_S, on_message=lambda body: messages.append(body["status"])
-    )
-    assert sorted(messages) == ["PROGRESS", "PROGRESS", "SUCCESS", "SUCCESS"]
+    group(page.progress.s(), page.progress.s())().get(timeout=TIMEOUT_S, on_message=messages.append)
+    assert sorted(body["status"] for body in messages) == ["PROGRESS", "PROGRESS", "SUCCESS", "SUCCESS"]
 
 
 @pytest.mark.short
