@@ -56,7 +56,9 @@ TENTH = Release("9a60a3b5", 11, has_workflows=True, has_steps=True, has_worker_m
 ELEVENTH = Release("f256ed65", 12, has_workflows=True, has_steps=True, has_worker_metrics=True)
 # 0.12.0: stored logs
 TWELFTH = Release("1df5c976", 12, has_workflows=True, has_steps=True, has_worker_metrics=True)
-RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH, TWELFTH]
+# 0.13.0: `map` and its results file, connection URLs
+THIRTEENTH = Release("9126c00b", 12, has_workflows=True, has_steps=True, has_worker_metrics=True)
+RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH, TWELFTH, THIRTEENTH]
 PREVIOUS = RELEASES[-1]
 
 
