@@ -219,7 +219,6 @@ class Host:
             return
         assert self.identity.cluster_id is not None
         self._sync = InlineSync(self.clock) if self.sync_ms is None else DelayedSync()
-        self.sync_due_ms = 0
         # If a crash interrupted the installation of a snapshot, complete it before the store is used.
         finish_installation(self.disk, self.store)
         node = new_node(
@@ -304,6 +303,7 @@ class Host:
         self.node = self.broker = self._member = self.peers = self.identity = self._main_loop = self._sync = None
         self._arrivals, self._delayed = [], []
         self.is_paused = self._is_woken = False
+        self.sync_due_ms = 0
         # The store loses everything after its last checkpoint, however the process ends.
         self.store.power_loss()
 
