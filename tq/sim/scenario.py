@@ -14,6 +14,7 @@ from typing import Any
 
 from tq.broker.broker import Broker
 from tq.errors import NotFound, StorageFailed, from_wire
+from tq.model.enums import EventKind
 from tq.protocol import messages as m
 from tq.sim.checkers.batches import BatchChecker
 from tq.sim.checkers.groups import check_groups
@@ -314,7 +315,10 @@ class Scenario:
             # ``drained`` tells the checker that the run has ended, so every task must have finished.
             *check(history, drained=True),
             *check_accounts(
-                self.workload.accounts, self.accounts, upgrade_index=find_upgrade(entries, SIGNAL_START_FORMAT)
+                self.workload.accounts,
+                self.accounts,
+                cancelled_ids=self.workload.event_log.task_ids(EventKind.CANCELLING),
+                upgrade_index=find_upgrade(entries, SIGNAL_START_FORMAT),
             ),
             *check_permissions(entries),
             *check_replay(entries, settings, history.reads, self.cluster.effects.digests, checkers),

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import Final, Literal
 
 import attrs
@@ -94,7 +94,6 @@ class AccountHistory:
     signals: list[SentSignal] = attrs.field(factory=list)
     interventions: list[Intervention] = attrs.field(factory=list)
     attempts: list[Attempt] = attrs.field(factory=list)
-    cancelled_ids: set[bytes] = attrs.field(factory=set)  # Whether or not the cancellation was applied.
     _time: int = 0
 
     def tick(self) -> int:
@@ -104,19 +103,24 @@ class AccountHistory:
 
 
 def check_accounts(
-    history: AccountHistory, accounts: list[FinalAccount], *, upgrade_index: int = 0
+    history: AccountHistory,
+    accounts: list[FinalAccount],
+    *,
+    cancelled_ids: Container[bytes] = (),
+    upgrade_index: int = 0,
 ) -> Iterator[Violation]:
     """Yield all violations.
 
-    ``upgrade_index`` is the log index from which the cluster used SIGNAL_START_FORMAT. Older formats leave a signal
-    unread if another task has the key.
+    ``cancelled_ids`` has the tasks that the log shows were cancelled while running. ``upgrade_index`` is the log index
+    from which the cluster used SIGNAL_START_FORMAT. Older formats leave a signal unread if another task has the key.
     """
     # A retry ignores unique keys, so two tasks may then hold one key and receive its signals independently.
     shared_keys = {history.keys[one.id] for one in history.interventions if one.is_retry}
     exempt = [one for one in accounts if one.key in shared_keys and _claim_index(one.fence) < upgrade_index]
     yield from _check_delivery(history, accounts, {entry for account in exempt for entry in account.unread})
     # A cancellation releases the key. If the task still completes, its replacement may already have later signals.
-    yield from _check_order(history, accounts, shared_keys | {history.keys[id] for id in history.cancelled_ids})
+    released_keys = {key for id, key in history.keys.items() if id in cancelled_ids}
+    yield from _check_order(history, accounts, shared_keys | released_keys)
     yield from _check_pauses(history)
     yield from _check_resolutions(history, accounts)
     for account in accounts:

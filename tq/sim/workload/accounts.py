@@ -100,9 +100,7 @@ class AccountOperator(_Requester):
     def begin(self) -> None:
         receivers = [signal.receiver for signal in self.history.signals[-10:] if signal.key == CANCELLED_KEY]
         if any(receivers) and not self.workload.is_draining and self.chance(3):
-            id = max(filter(None, receivers))
-            self.history.cancelled_ids.add(id)
-            self.request(lambda _reply: None, m.CancelTask, [id], self.random.below(500))
+            self.request(lambda _reply: None, m.CancelTask, [max(filter(None, receivers))], self.random.below(500))
         elif self.chance(20):
             self.request(self._on_paused, m.ListDurable, "paused", QUEUE)
         elif self.chance(10):

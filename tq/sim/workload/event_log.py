@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tq.broker.broker import Broker
+from tq.model.enums import EventKind
 from tq.sim.list_model import ListModel
 from tq.statemachine.results import ApplyResult
 
@@ -41,6 +42,10 @@ class EventLog:
             forward(entry)
 
         broker.replica.events.on_applied = on_applied  # type: ignore[method-assign, assignment]
+
+    def task_ids(self, kind: EventKind) -> set[bytes]:
+        """Return the IDs of the tasks that had an event of this kind."""
+        return {id for event_kind, id in self._events.values() if event_kind == kind}
 
     def check(self, row: list[Any], previous_id: tuple[int, int] | None) -> None:
         """Assert that a received event matches the log, and directly follows ``previous_id`` unless that is None."""

@@ -67,11 +67,11 @@ def test_retry_lets_two_tasks_share_a_key() -> None:
 
 
 def test_replacement_of_a_cancelled_task_may_get_its_unread_signals_late() -> None:
-    history = history_of(cancelled_ids={ID})
-    assert rules(history, [], [B, A]) == ["reordered"], "both were sent to the cancelled task"
+    history = history_of()
+    assert rules(history, [], [B, A], cancelled_ids={ID}) == ["reordered"], "both were sent to the cancelled task"
     history.signals[1].receiver = NEXT_ID
-    assert rules(history, [], [B, A]) == []
-    history.cancelled_ids.clear()
+    assert rules(history, [], [B, A], cancelled_ids={ID}) == []
+    assert rules(history, [], [B, A], cancelled_ids={b"a task with another key"}) == ["reordered"]
     assert rules(history, [], [B, A]) == ["reordered"]
 
 
