@@ -19,7 +19,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from cluster.demo_tasks import app, count, report, total
-from cluster.up import find_web_url
 from tq import Client, TaskFailed, group
 from tq.bench.environment import ACCESS_VARIABLES
 from tq.bench.processes import (
@@ -27,6 +26,7 @@ from tq.bench.processes import (
     Process,
     ProcessFailed,
     Sandbox,
+    find_free_ports,
     interrupt_on_sigterm,
     pause_while_alive,
     start_all,
@@ -35,7 +35,6 @@ from tq.errors import TqError
 
 ROOT = Path(__file__).resolve().parents[1]
 SETTINGS = {
-    "http": {},  # enables the web UI
     "leases": {"lease_ms": 3_000, "heartbeat_ms": 1_000, "session_ms": 3_000},  # short, for fast recovery
     "limits": {"disk_free_min_bytes": 0},
 }
@@ -83,9 +82,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             return 130
         print(NEXT_STEPS)
         if sys.stdout.isatty():
-            where = demo.web_url or demo.brokers
             with suppress(KeyboardInterrupt):
-                print(f"\nThe cluster is still running at {where}\nPress Ctrl-C to stop it.", flush=True)
+                print(f"\nThe cluster is still running at {demo.web_url}\nPress Ctrl-C to stop it.", flush=True)
                 signal.pause()
     return 0
 
@@ -102,7 +100,9 @@ class Demo:
         ]
         self.started_at = time.perf_counter()
         self.last_report_id: str | None = None
-        self.web_url = ""
+        web_address = f"127.0.0.1:{find_free_ports(1)[0]}"
+        self.nodes[0].environ["TQ_HTTP__LISTEN"] = web_address
+        self.web_url = f"http://{web_address}"
 
     def run(self, files: Sequence[Path]) -> None:
         """Count ``files`` on the cluster, kill a worker and the leader along the way, and check the total against a
@@ -116,9 +116,7 @@ class Demo:
             worker.start()
         with Client(self.brokers) as client, app.use(client):
             self.log(f"Started three brokers and two workers. The leader is {self.wait_for_leader().name}.")
-            self.web_url = find_web_url(self.brokers)
-            if self.web_url:
-                self.log(f"Web UI: {self.web_url}")
+            self.log(f"Web UI: {self.web_url}")
 
             workflow = group(count.task(str(path)) for path in files).then(total).submit()
             # The workflow's first step is the group of tasks that count the files.
@@ -142,6 +140,7 @@ class Demo:
             self.log("Created the missing file. Retrying only the dead task, which then triggers the sum:")
             workflow.retry()
             actual = workflow.result(timeout=SECONDS_MAX)
+        self.nodes[0].wait_ready()  # It serves the web UI, and may be the killed leader.
 
         expected = total([count(str(path)) for path in files])  # calling a task directly runs it in this process
         self.log(f"    tq          {actual}")

@@ -36,9 +36,8 @@ def test_demo_survives_its_kills_and_prints_correct_totals() -> None:
             raise AssertionError(output) from None
         address = re.search(r"still running at (.*)\n", output)
         assert address is not None, output
-        if address[1].startswith("http"):  # No URL is printed if the web UI's port is in use.
-            with urllib.request.urlopen(address[1], timeout=30) as page:
-                assert b"<h1>" in page.read()
+        with urllib.request.urlopen(address[1], timeout=30) as page:
+            assert b"<h1>" in page.read()
         demo.send_signal(signal.SIGINT)
         assert demo.wait(30) == 0
     leader = re.search(r"kill -9 \d+: (n\d), the leader", output)
