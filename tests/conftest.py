@@ -13,7 +13,7 @@ from collections.abc import Generator, Iterator
 import hypothesis
 import pytest
 
-from tests.support import fork_server, suites
+from tests.support import default_ports, fork_server, suites
 from tests.support.completeness import CompletenessCheck
 from tests.support.environment import clear_tq_variables
 from tests.support.release_only import is_release_only
@@ -43,6 +43,7 @@ clear_tq_variables()
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
     pluginmanager.register(suites)
+    pluginmanager.register(default_ports)
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -44,7 +44,7 @@ def cluster_toml(ports: list[int]) -> str:
         f'peer_listen = "127.0.0.1:{ports[3 * number + 1]}"\nmetrics_listen = "127.0.0.1:{ports[3 * number + 2]}"\n'
         for number in range(len(ports) // 3)
     ]
-    settings = 'cluster = { profile = "fast" }\nlimits = { disk_free_min_bytes = 0 }'
+    settings = 'cluster = { profile = "fast" }\nhttp = { listen = "" }\nlimits = { disk_free_min_bytes = 0 }'
     return f'folder = "data"\n[settings]\n{settings}\n' + "".join(nodes)
 
 
