@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import attrs
 
-from tq import limits
+from tq import limits, portability
 from tq.broker.cluster_member import ELECTION_MS
 from tq.broker.leader.disk_watch import FREE_SPACE_ADVICE
 from tq.broker.leader.scaled_disk_watch import WATERMARK_VARIABLE, compute_needs
@@ -94,6 +94,9 @@ def _check_directory(config: Config, clock: Clock, *, is_deep: bool) -> Iterator
         yield _check_sync_latency(disk, config, clock)
         # A running broker holds the directory's lock, so getting the lock shows that the broker is stopped.
         is_stopped = _try_lock(disk)
+    except portability.UntrustedLink as error:
+        yield Finding("data", str(error.strerror), is_problem=True)
+        return
     except PermissionError as error:
         text = f"user {os.geteuid()} may not open {error.filename}. Check its owner and its parent directories"
         yield Finding("data", text, is_problem=True)

@@ -7,7 +7,7 @@ import os
 import stat
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Final, NamedTuple
 
 if sys.platform != "win32":
@@ -18,7 +18,10 @@ NO_GROUP: Final = 65_534
 
 
 class PinnedFile(NamedTuple):
-    """A reference to a file, directory or link that is not opened for reading or writing. It needs Linux."""
+    """A reference to a file, directory or link that is not opened for reading or writing.
+
+    Only Linux can keep such a reference. Elsewhere, ``descriptor`` is -1, and the path is used instead.
+    """
 
     path: str
     descriptor: int
@@ -27,7 +30,8 @@ class PinnedFile(NamedTuple):
     @property
     def pinned_path(self) -> str:
         """A path that leads to this file even if another one has taken its name."""
-        return f"/proc/self/fd/{self.descriptor}"
+        pinned = f"/proc/self/fd/{self.descriptor}"
+        return pinned if os.path.lexists(pinned) else self.path
 
     @property
     def is_link(self) -> bool:
@@ -38,12 +42,20 @@ class PinnedFile(NamedTuple):
         return stat.S_ISSOCK(self.status.st_mode)
 
     @property
+    def is_exposed(self) -> bool:
+        """Whether a user other than root may be able to add entries to this directory."""
+        return bool(self.status.st_uid or self.status.st_mode & (stat.S_IWGRP | stat.S_IWOTH))
+
+    @property
     def is_shared(self) -> bool:
         """Whether this is a directory whose entries a user other than its owner and root's group can replace."""
         mode = self.status.st_mode
         if not stat.S_ISDIR(mode) or mode & stat.S_ISVTX:
             return False
         return bool(mode & stat.S_IWOTH or (mode & stat.S_IWGRP and (self.status.st_gid or self._has_acl())))
+
+    def read_link(self) -> str:
+        return os.readlink(self.path) if self.descriptor < 0 else os.readlink("", dir_fd=self.descriptor)
 
     def _has_acl(self) -> bool:
         if sys.platform == "linux":
@@ -54,18 +66,22 @@ class PinnedFile(NamedTuple):
 
 def pin_file(directory: PinnedFile | None, name: str, opened: ExitStack) -> PinnedFile:
     """Pin a directory's entry until ``opened`` closes, without following a link. Raises OSError."""
+    path = os.path.normpath(os.path.join("" if directory is None else directory.path, name))
     if sys.platform == "linux":
-        parent, parent_descriptor = ("", None) if directory is None else (directory.path, directory.descriptor)
-        descriptor = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent_descriptor)
+        try:
+            descriptor = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=directory.descriptor if directory else None)
+        except OSError as error:
+            error.filename = path
+            raise
         opened.callback(os.close, descriptor)
-        return PinnedFile(os.path.normpath(os.path.join(parent, name)), descriptor, os.fstat(descriptor))
+        return PinnedFile(path, descriptor, os.fstat(descriptor))
     else:
-        raise OSError(errno.ENOTSUP, "pinning a file needs Linux")
+        return PinnedFile(path, -1, os.lstat(path))
 
 
 def walk_path(path: str, opened: ExitStack) -> Iterator[PinnedFile]:
     """Yield each directory and link that resolving an absolute path passes, and its target last. Raises OSError."""
-    directory, names, link_count = None, _split_path(path), 0
+    directory, names, link_count = None, split_path(path), 0
     while names:
         part = pin_file(directory, names.pop(0), opened)
         yield part
@@ -74,7 +90,7 @@ def walk_path(path: str, opened: ExitStack) -> Iterator[PinnedFile]:
         elif (link_count := link_count + 1) > LINKS_MAX:
             raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
         else:
-            names[:0] = _split_path(os.readlink("", dir_fd=part.descriptor))
+            names[:0] = split_path(part.read_link())
 
 
 def find_user_name(user: int) -> str | None:
@@ -86,14 +102,34 @@ def find_user_name(user: int) -> str | None:
 
 
 def become_user(user: int, group: int) -> None:
-    """Permanently replace root's IDs and groups. Root's own group, which `chown USER` leaves, is not accepted."""
+    """Permanently replace root's IDs and groups."""
+    if sys.platform != "win32":
+        os.setgid(_join_groups(user, group))
+        os.setuid(user)
+
+
+@contextmanager
+def act_as_user(user: int, group: int) -> Iterator[None]:
+    """Replace root's effective IDs and its groups until the block ends."""
+    with ExitStack() as undo:
+        if sys.platform != "win32":
+            undo.callback(os.setgroups, os.getgroups())
+            undo.callback(os.setegid, os.getegid())
+            undo.callback(os.seteuid, 0)
+            os.setegid(_join_groups(user, group))
+            os.seteuid(user)
+        yield
+
+
+def split_path(path: str) -> list[str]:
+    return ["/"] * path.startswith("/") + [name for name in path.split("/") if name]
+
+
+def _join_groups(user: int, group: int) -> int:
+    """Take a user's groups, and return the primary one. Root's own group, which `chown USER` leaves, is replaced."""
     if sys.platform != "win32":
         name = find_user_name(user)
         own_group = NO_GROUP if name is None else pwd.getpwuid(user).pw_gid
         os.setgroups([] if name is None else os.getgrouplist(name, own_group))
-        os.setgid(group or own_group)
-        os.setuid(user)
-
-
-def _split_path(path: str) -> list[str]:
-    return ["/"] * path.startswith("/") + [name for name in path.split("/") if name]
+        group = group or own_group
+    return group

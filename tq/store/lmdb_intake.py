@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 import lmdb
 
-from tq import limits
+from tq import limits, portability
 from tq.errors import StorageFailed
 from tq.store import lmdb_file, lmdb_rows
 from tq.store.store import STORE_FORMAT_KEY
@@ -39,10 +39,10 @@ class LmdbIntake:
 
     def link(self, path: str) -> bool:
         self._create_directory()
-        try:
-            os.link(self._disk.real_path(path), self._disk.real_path(self._path))
-        except OSError:
-            return False  # Some file systems have no hard links. Any other problem recurs when the file is copied.
+        # The file ends up in the store's directory, where root must be able to trust the link too.
+        store_path = self._disk.real_path(f"{self._store_directory}/{lmdb_file.FILE_NAME}")
+        if not (portability.is_stable_path(store_path) and self._disk.try_link(path, self._path)):
+            return False  # Any lasting problem recurs when the file is copied.
         self._file = self._disk.open(self._path)
         return True
 

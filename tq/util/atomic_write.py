@@ -77,6 +77,19 @@ def replace(path: str | os.PathLike[str], data: bytes, mode: int = 0o600) -> Non
         out.write(data)
 
 
+def replace_data_file(path: str, data: bytes) -> None:
+    """Like ``replace``, for a file in a queue or data directory, where root follows no link of another user."""
+    if portability.is_stable_path(path):
+        replace(path, data)
+        return
+    with portability.guard_entry(path) as target, portability.open_private_file(f"{target}.new") as draft:
+        draft.write(data)
+        draft.flush()
+        portability.sync_file(draft.fileno())
+        os.replace(f"{target}.new", target)
+        portability.sync_directory(os.path.dirname(target))
+
+
 def _try_rename(draft: IO[bytes], draft_path: str, target: str) -> bool:
     """Sync the temporary file ``draft`` and rename it to ``target``, so that the change survives a power loss.
 

@@ -29,7 +29,7 @@ def record_start(directory: QueueDirectory, settings: Mapping[str, str], broker:
     paths = list(dict.fromkeys([directory.root, *previous.paths]))[:PATHS_MAX]
     record = BrokerRecord(VERSION, settings, FORMATS[-1], term, upgraded_ms, paths)
     try:
-        atomic_write.replace(directory.path(RECORD), record.encode())
+        atomic_write.replace_data_file(directory.path(RECORD), record.encode())
     except OSError as error:  # A broker on a full disk must still serve, so that tasks can be purged.
         structlog.get_logger("tq.broker").warning("cannot store the broker's settings", error=str(error))
 

@@ -30,4 +30,4 @@ def check_worker_files(directory: QueueDirectory, leases: LeaseTable) -> None:
             for session in sessions:
                 leases.expire_session(session, was_draining=bool(os.fstat(lock.descriptor).st_size & IS_DRAINING))
             if not sessions:
-                os.unlink(directory.path(path))
+                directory.remove(path)

@@ -35,8 +35,8 @@ def lock_data_dir(root: str, *, create: bool = True) -> Iterator[RealDisk]:
     if not os.path.isdir(os.path.join(root, STORE_DIRECTORY)):
         raise ConfigError(f'"{root}" is not a tq data directory: it has no "{STORE_DIRECTORY}" subdirectory')
     # A broker rejects a new directory on a network file system. That check is not wanted for offline use.
-    disk = RealDisk(root, may_be_remote=True)
     try:
+        disk = RealDisk(root, may_be_remote=True)
         disk.lock(create=create)
     except BlockingIOError as error:
         raise ConfigError(

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
+from tq import portability
 from tq.cli.base import EXIT_USAGE, fail
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ class Node(NamedTuple):
 def choose_node(config: Path | None, address: str | None, environ: Mapping[str, str]) -> Node:
     """Return the node that the options select, or else the environment. Exits if there is none."""
     from tq.config import load
-    from tq.net.embedded.directory import directory_of
+    from tq.net.embedded.directory import resolve_queue
     from tq.protocol.addresses import is_embedded
     from tq.system.queue_directory import BrokerRecord
 
@@ -52,7 +53,7 @@ def choose_node(config: Path | None, address: str | None, environ: Mapping[str, 
         )
     # An embedded broker ignores the other variables, such as TQ_NODE__ID.
     settings = BrokerRecord().merge_settings(environ)
-    return Node(load(None, settings, {"node.data_dir": directory_of(address).root}).config, address)
+    return Node(load(None, settings, {"node.data_dir": resolve_queue(address).root}).config, address)
 
 
 @contextmanager
@@ -60,11 +61,14 @@ def exclude_applications(data_dir: str) -> Iterator[None]:
     """If the directory is an embedded queue, exit if it is in use, and make new users wait until the block ends."""
     from tq.system.queue_directory import USERS_LOCK, QueueDirectory
 
-    directory = QueueDirectory(data_dir)
-    if not os.access(directory.path(USERS_LOCK), os.W_OK):  # The command itself reports an inaccessible directory.
+    if not os.access(os.path.join(data_dir, USERS_LOCK), os.W_OK):  # The command reports an inaccessible directory.
         yield
         return
-    if (lock := directory.try_lock(USERS_LOCK)) is None:
+    try:
+        lock = QueueDirectory(portability.resolve_directory(data_dir)).try_lock(USERS_LOCK)
+    except OSError as error:
+        fail(f"cannot lock the embedded queue in {data_dir}: {error.strerror}")
+    if lock is None:
         fail(
             f"the embedded queue in {data_dir} is in use. Stop the application, and any worker or web UI that uses "
             "the queue. Its broker then exits",

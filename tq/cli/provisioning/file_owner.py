@@ -55,14 +55,8 @@ def as_owner(folder: str) -> Iterator[None]:
     if (owner := _find_other_owner(folder)) is None:
         yield
         return
-    group = os.getegid()
-    os.setegid(owner.st_gid)
-    os.seteuid(owner.st_uid)
-    try:
+    with portability.act_as_user(owner.st_uid, owner.st_gid):
         yield
-    finally:
-        os.seteuid(0)
-        os.setegid(group)
 
 
 def _find_other_owner(folder: str) -> os.stat_result | None:

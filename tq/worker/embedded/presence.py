@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from contextlib import suppress
+from typing import Final
 
 from tq import portability
 from tq.errors import ConfigError
 from tq.system.queue_directory import IS_DEBUGGED, IS_DRAINING, WORKERS, FileLock, QueueDirectory
 from tq.worker.process_state.debugger import has_debugger
+
+ATTEMPTS_MAX: Final = 100
 
 
 class Presence:
@@ -20,7 +24,7 @@ class Presence:
 
     def __init__(self, directory: QueueDirectory, worker_name: str) -> None:
         name = f"{WORKERS}/{worker_name}"
-        self._path = directory.path(name)
+        self._directory, self._name = directory, name
         self.lock = _lock(directory, name)
         self._is_draining = False
         self.report()
@@ -34,8 +38,15 @@ class Presence:
         """Update the file's flags. Call this regularly, because a debugger can attach later and stop all threads."""
         with suppress(OSError):  # The directory was deleted or is unwritable, which the broker reports.
             # The loop repairs an outdated value that this call has written over that of a concurrent call.
-            while self.lock.descriptor >= 0 and os.stat(self._path).st_size != (flags := self._flags()):
-                os.truncate(self._path, flags)
+            for _ in range(ATTEMPTS_MAX):
+                flags = self._flags()
+                if self.lock.descriptor < 0 or os.stat(self._directory.path(self._name)).st_size == flags:
+                    return
+                descriptor = self._directory.open(self._name, os.O_WRONLY)  # Another thread can close the lock's.
+                try:
+                    os.ftruncate(descriptor, flags)
+                finally:
+                    os.close(descriptor)
 
     def _flags(self) -> int:
         return IS_DRAINING * self._is_draining | IS_DEBUGGED * has_debugger()
@@ -43,13 +54,15 @@ class Presence:
 
 def _lock(directory: QueueDirectory, name: str) -> FileLock:
     try:
-        os.makedirs(directory.path(WORKERS), 0o700, exist_ok=True)
-        while True:
+        with portability.guard_entry(directory.path(WORKERS)) as entry:
+            os.makedirs(entry, 0o700, exist_ok=True)
+        for _ in range(ATTEMPTS_MAX):
             lock = directory.open_lock(name)
             portability.lock_file(lock.descriptor, should_wait=True)
             if lock.is_at(directory.path(name)):
                 return lock
             lock.close()  # The broker found the new file before it was locked, and deleted it.
+        raise OSError(errno.ESTALE, "the file is replaced as soon as it is locked")
     except OSError as error:
         raise ConfigError(
             f"cannot create {directory.path(name)}: {error.strerror}. Check the permissions and the free disk space."
