@@ -72,6 +72,17 @@ def test_api_key_is_never_an_argument(folder: Path) -> None:
     assert "planted" not in (folder / "arguments").read_text() + process.stdout + process.stderr
 
 
+@pytest.mark.parametrize("secret", [f"tq_0123456789ab_{'planted' * 7}", "tqs://ada:planted-secret@a.invalid"])
+@pytest.mark.parametrize(
+    "arguments", ["{}", "nodes {}", "worker {} shop", "worker a.invalid {}", "upgrade {}", "upgrade a.invalid {}"]
+)
+def test_misplaced_key_is_neither_shown_nor_sent(folder: Path, arguments: str, secret: str) -> None:
+    process = shell(folder, f"echo tqs://:tq_id_key@a.invalid | install.sh {arguments.format(secret)}")
+    assert process.returncode != 0
+    assert "planted" not in process.stdout + process.stderr
+    assert not (folder / "arguments").exists()
+
+
 REJECTIONS = {
     "formed cluster": (f"{CREATE}; rm c.invalid.tar; {CREATE}", "already exists"),
     "parent directory": ("install.sh nodes my\\ cluster", "broker.toml"),

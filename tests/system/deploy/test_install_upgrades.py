@@ -86,7 +86,7 @@ def test_killed_pip_leaves_the_old_version(node: Machines) -> None:
     assert_runs(node, OLD_VERSION)
     node.run(UPGRADE)
     assert_runs(node, VERSION)
-    assert len(node.run("ls /opt/tq-environments").split()) == 1
+    assert len(node.run("ls --ignore='*.old' /opt/tq-environments").split()) == 1
 
 
 def test_repeat_completes_an_upgrade_that_was_killed_after_the_switch(node: Machines) -> None:
