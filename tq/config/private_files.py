@@ -7,6 +7,7 @@ from pathlib import Path
 from tq import portability
 from tq.errors import ConfigError
 from tq.util import user_files
+from tq.util.redact import mask_unusable
 from tq.util.shell_quote import command
 
 SECRET_BYTES_MIN = 16
@@ -40,7 +41,7 @@ def read_private_file(key: str, file: str) -> bytes:
         data = user_files.read(path)
         exposed = describe_exposure(key, file)
     except OSError as error:
-        raise ConfigError(f'{key} = "{path}" cannot be read: {error.strerror}') from error
+        raise ConfigError(f'{key} = "{mask_unusable(path)}" cannot be read: {error.strerror}') from None
     if exposed:
         raise ConfigError(exposed)
     return data

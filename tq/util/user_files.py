@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from tq import limits, portability
+from tq.util.redact import mask_unusable
 
 BYTES_MAX: Final = 16 * limits.MIB
 """The maximum file size, which is larger than a bundle of all public CA certificates."""
@@ -24,6 +25,14 @@ def read(path: str | os.PathLike[str]) -> bytes:
     if len(data) > BYTES_MAX:
         raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), os.fspath(path))
     return data
+
+
+def describe_failure(path: str | os.PathLike[str], error: OSError) -> str:
+    """Return the path and the reason why it cannot be read.
+
+    The path may be a misplaced API key. Do not chain ``error``, because it quotes the path too.
+    """
+    return f"{mask_unusable(os.fspath(path))}: {error.strerror}"
 
 
 def read_text(path: str | os.PathLike[str]) -> str:

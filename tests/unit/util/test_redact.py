@@ -36,6 +36,11 @@ def test_ordinary_names_are_unchanged(name: str) -> None:
     assert find_key_id(name) is None
 
 
+def test_name_that_resembles_a_key_is_kept_with_the_following_words() -> None:
+    text = "tq_notification_processor has failed because the mail server has closed the connection"
+    assert mask_secrets(text) == text
+
+
 def test_masked_key_still_identifies_the_key() -> None:
     assert parse_key_reference(mask_secrets(KEY.text)) == parse_key_reference(f"tq_{KEY.id}_...") == KEY.id
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
-from urllib.parse import unquote, urlencode, urlsplit
+from urllib.parse import urlencode, urlsplit
 
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from tq.errors import TqError, Unauthenticated, WrongHost, check_leak
+from tq.errors import TqError, Unauthenticated, WrongHost
 from tq.system import Clock
 from tq.web.api.http import HttpApi, read_form
 from tq.web.ui.health_summary import capitalize_first
@@ -20,8 +20,8 @@ from tq.web.ui.site import (
     PageHandler,
     PageRequest,
     Site,
+    check_no_secret,
     get_masked_path,
-    get_raw_path,
     identify_visitor,
     sanitize_redirect,
 )
@@ -55,7 +55,7 @@ class KeySite(Site):
         async def endpoint(request: Request) -> Response:
             try:
                 self._api.check_page_request(request)
-                check_leak(unquote(get_raw_path(request)))
+                check_no_secret(request)
                 credential = self._api.get_credential(request)
                 has_login = credential is not None and credential == self._api.logins.find_login(request.cookies)
                 async with AsyncExitStack() as stack:

@@ -52,15 +52,25 @@ def test_http_api_never_echoes_a_key(shop: Shop, key: str) -> None:
     _assert_key_not_on_disk(shop, key)
 
 
-def test_web_ui_never_echoes_a_key(shop: Shop, key: str) -> None:
-    addresses = [f"/search?q={key}", f"/tasks/{key}", f"/queues/{key}", f"/{key}", f"/?{key}", f"/login?next={key}"]
-    addresses += [
-        f"/tasks?{field}={key}" for field in ("tag", "type", "queue", "worker", "error", "id_prefix", "state", "x")
+@pytest.mark.parametrize("form", ["{key}", "tqs://:{key}@a?ca=system", "tqs://ada:{secret}@a?ca=system"])
+def test_web_ui_never_echoes_a_key(shop: Shop, key: str, form: str) -> None:
+    secret = key[-SECRET_SUFFIX_CHARS:]
+    text = quote(form.format(key=key, secret=secret), safe="")
+    addresses = [
+        f"/search?q={text}",
+        f"/tasks/{text}",
+        f"/queues/{text}",
+        f"/{text}",
+        f"/?{text}",
+        f"/login?next={text}",
     ]
-    addresses += [f"{page}{'&' if '?' in page else '?'}name={key}" for page in PAGES]
+    addresses += [
+        f"/tasks?{field}={text}" for field in ("tag", "type", "queue", "worker", "error", "id_prefix", "state", "x")
+    ]
+    addresses += [f"{page}{'&' if '?' in page else '?'}name={text}" for page in PAGES]
     for address in addresses:
         response = shop.web.request("GET", f"/{address}", Authorization=f"Bearer {shop.key}")
-        assert key[-SECRET_SUFFIX_CHARS:] not in response.body.decode() + str(response.headers), address
+        assert secret not in response.body.decode() + str(response.headers), address
     _assert_key_not_on_disk(shop, key)
 
 
