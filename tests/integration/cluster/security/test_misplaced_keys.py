@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from celery import Celery
 
-from tests.integration.cluster.processes import tq_within
+from tests.integration.cluster.processes import find_free_ports, tq_within
 from tq import App, Client, TqError
 from tq.auth import api_keys
 from tq.cli import base
@@ -28,6 +28,7 @@ SECRET = KEY.rpartition("_")[2]
 HEAD, TAIL = SECRET[:12], SECRET[12:]
 CLOSED = "127.0.0.1:1"
 SHOWN_CHARS_MAX = 5
+LISTENERS = ("TQ_NODE__LISTEN", "TQ_NODE__PEER_LISTEN", "TQ_NODE__METRICS_LISTEN", "TQ_HTTP__LISTEN")
 
 RECOGNIZABLE = {
     "key": KEY,
@@ -75,7 +76,10 @@ def with_variable(name: str) -> Callable[[str], object]:
 
 def command(line: str, **variables: str) -> Callable[[str], object]:
     def place(text: str) -> str:
-        environ = {"TQ_BROKERS": CLOSED} | {name: value.replace("{}", text) for name, value in variables.items()}
+        environ = {"TQ_BROKERS": CLOSED}
+        if line.startswith("config check"):  # It tries the node's ports.
+            environ |= {name: f"127.0.0.1:{port}" for name, port in zip(LISTENERS, find_free_ports(4), strict=True)}
+        environ |= {name: value.replace("{}", text) for name, value in variables.items()}
         done = tq_within(*(argument.replace("{}", text) for argument in line.split()), **environ)
         return done.stdout + done.stderr
 
