@@ -34,6 +34,7 @@ class Backlog:
     def __init__(self, app: AppInterface, file: ResultsFile) -> None:
         self._app, self._file = app, file
         self.states: dict[str, str | None] = {}  # By task ID, in the order of submission.
+        self.collections = 0  # The number of calls of `collect`.
 
     def select(self, state: str) -> list[str]:
         return [id for id, each in self.states.items() if each == state]
@@ -46,7 +47,7 @@ class Backlog:
     def wait(self, seconds: float, ids: list[str] | None = None) -> Effects[None]:
         """Wait until about half of the tasks have finished."""
         ids = ids or self.select("pending") or self.select("running") or [*self.states]
-        if self._app.has_client_override and not isinstance(self._app.client._clock, SteadyClock):
+        if self._has_test_broker():
             # Without a timeout, a test broker skips time, and reports a wait that cannot end.
             yield client_call(self._app, Client.wait, ids[len(ids) // 2])
         else:
@@ -55,6 +56,7 @@ class Backlog:
 
     def collect(self) -> Effects[dict[str, Outcome]]:
         """Update the states, and move the outcomes of the finished tasks to the file."""
+        self.collections += 1
         yield from self._read_states()
         infos = yield from self._get(id for id, state in self.states.items() if not state or state in FINAL_STATE_NAMES)
         # An operator may have retried a task since its state was read.
@@ -66,9 +68,28 @@ class Backlog:
             del self.states[id]
         return outcomes
 
+    def store_completed(self) -> Effects[None]:
+        """Store the results that are ready. Another thread may call this, because it leaves the states unchanged."""
+        if (ids := self._file.list_queued()) and not self._has_test_broker():
+            states = yield from client_call(self._app, Client.states, ids)
+            infos = yield from self._get(id for id, state in zip(ids, states, strict=True) if state == "completed")
+            outcomes = [_to_outcome(id, info) for id, info in infos.items() if info is not None and info.ended]
+            self._file.finish(outcome.row for outcome in outcomes if outcome.error is None)
+
+    def revive(self, ids: list[str]) -> Effects[list[str]]:
+        """Take back and return those of the failed tasks that an operator has retried."""
+        infos = yield from self._get(ids)
+        revived = {
+            id: info.state
+            for id, info in infos.items()
+            if info is not None and (not info.ended or _to_outcome(id, info).error is None)
+        }
+        self.states |= revived
+        return [*revived]
+
     def load(self) -> Effects[None]:
         """Take the tasks from the file, which is right wherever an interrupt or a crash has occurred."""
-        self.states = dict.fromkeys(self._file.list_unfinished())
+        self.states = dict.fromkeys(self._file.list_queued())
         if self.states:
             # This write has no effect, but later reads reflect all writes before it, such as an interrupted submission.
             yield client_call(self._app, Client.cancel_many, self._app.client.new_ids(1))
@@ -87,6 +108,9 @@ class Backlog:
                 if change.error is not None and not isinstance(change.error, NotFound):
                     raise change.error
         return ids
+
+    def _has_test_broker(self) -> bool:
+        return self._app.has_client_override and not isinstance(self._app.client._clock, SteadyClock)
 
     def _read_states(self) -> Effects[None]:
         if ids := [*self.states]:

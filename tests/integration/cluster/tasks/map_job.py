@@ -12,7 +12,7 @@ from cryptography.fernet import Fernet
 from tq import App, JsonCodec, Retry, current
 
 TEXTS = [f"secret-{number:02}" for number in range(60)]
-FREE, SLOTS = 10, 2
+FREE, SLOTS, FIRST_ROUND = 10, 2, 32
 IS_HELD = os.path.exists("hold")
 
 
@@ -70,6 +70,13 @@ async def gather():
     return (await asyncio.gather(coroutine.amap(TEXTS, store="results/a.db"), idle))[0]
 
 
+def stall():
+    """Yield the inputs of the first round, and then release their calls and block."""
+    yield from TEXTS[:FIRST_ROUND]
+    os.unlink("hold")
+    Event().wait()
+
+
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job inherits an ignored SIGINT.
     if sys.argv[1] == "amap":
@@ -77,6 +84,9 @@ if __name__ == "__main__":
     elif sys.argv[1] == "gather":
         with app.embedded("queue", concurrency=SLOTS, drain=0):
             results = asyncio.run(gather())
+    elif sys.argv[1] == "stalled":
+        with app.embedded("queue", concurrency=SLOTS):
+            results = thread.map(stall(), store="results/a.db")
     else:
         with nullcontext() if os.environ["TQ_BROKERS"] else app.embedded("queue", concurrency=SLOTS):
             results = globals()[sys.argv[1]].map(TEXTS, store="results/a.db")

@@ -4,8 +4,10 @@ import os
 import shlex
 import shutil
 import signal
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -13,7 +15,7 @@ import pytest
 from tests.integration.cluster.embedded.queues import WAIT_S, find_brokers, until
 from tests.integration.cluster.pages import blocks
 from tests.integration.cluster.processes import ROOT, eventually, tq
-from tests.integration.cluster.tasks.map_job import FREE, SLOTS, TEXTS
+from tests.integration.cluster.tasks.map_job import FIRST_ROUND, FREE, SLOTS, TEXTS
 from tests.integration.upgrade import released
 from tests.support.example_warnings import check_log
 from tq import Client
@@ -86,6 +88,24 @@ def test_sigkill_repeats_only_the_running_calls(job):
     job.finish("thread")
     assert set(job.paid) == set(TEXTS)
     assert len(job.paid) <= len(TEXTS) + SLOTS + FREE  # The last outcomes may not have reached the broker.
+
+
+@pytest.mark.parametrize(
+    ("task", "count"), [("thread", FREE), ("stalled", FIRST_ROUND)], ids=["idle", "slow generator"]
+)
+def test_copy_of_the_file_alone_catches_up(job, task, count):
+    def count_copied():
+        try:
+            with closing(sqlite3.connect(shutil.copy(job.folder / "results/a.db", job.folder / "copy.db"))) as db:
+                return db.execute("SELECT count(result) FROM results").fetchone()[0]
+        except (FileNotFoundError, sqlite3.DatabaseError):  # The map has not created it yet, or is writing to it.
+            return 0
+
+    (job.folder / "hold").touch()
+    process = job.start(*JOB, task)
+    eventually("the copy has the results", lambda: count_copied() == count, process, 120)
+    process.kill()
+    assert count_copied() == count
 
 
 @pytest.mark.release

@@ -275,3 +275,63 @@ def test_deleted_row_runs_again(broker):
     ask.map(["a", "b"], store="a.db")
     query("DELETE FROM results WHERE json_extract(arguments, '$.text') = 'a'")
     assert (ask.map(["a", "b"], store="a.db"), sorted(paid)) == (["a", "b"], ["a", "a", "b"])
+
+
+@pytest.mark.parametrize("journal_mode", ["wal", "delete"])
+def test_amap_lets_a_reader_on_its_event_loop_finish(broker, journal_mode, monkeypatch, caplog):
+    ask.map(["a", "b"], store="a.db")
+    query(f"PRAGMA journal_mode = {journal_mode}")
+    name = "try_checkpoint" if journal_mode == "wal" else "try_open"
+    method = getattr(ResultsFile, name)
+
+    async def main(cursor):
+        def try_and_read_on(*args, **kwargs):
+            if not (is_done := method(*args, **kwargs)):
+                loop.call_soon_threadsafe(cursor.fetchall)
+            return is_done
+
+        loop = asyncio.get_running_loop()
+        monkeypatch.setattr(ResultsFile, name, try_and_read_on)
+        return await ask.amap(["c"], store="a.db")
+
+    with closing(sqlite3.connect("a.db")) as reader:
+        assert asyncio.run(main(reader.execute("SELECT result FROM results"))) == ["c"]
+    assert "a.db-wal" not in caplog.text
+
+
+def test_chunk_does_not_read_the_earlier_results(broker):
+    def count_read_bytes():
+        return int(Path("/proc/self/io").read_text().split()[1])
+
+    ask.map(["a"], store="a.db")
+    query(
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 2000) "
+        "INSERT INTO results (key, repetition, result) SELECT randomblob(16), 0, zeroblob(2000) FROM n"
+    )
+    before = count_read_bytes()
+    ask.map(["b"], store="a.db")
+    assert count_read_bytes() - before < os.path.getsize("a.db") / 10
+
+
+def test_chunk_does_not_ask_about_the_earlier_failures(broker, dead_address):
+    ask.map(["a", "bad"], store="a.db", failed="keep")
+    assert App(dead_address).task(name="ask")(pay).map(["a"], store="a.db") == ["a"]
+
+
+@pytest.mark.parametrize("has_finished", [False, True])
+def test_call_that_an_operator_has_retried_is_not_repeated(has_finished):
+    own, outcomes = App(edition=2027), [Fatal("down"), "a"]
+
+    @own.task(name="recovering")
+    def recovering(text: str) -> str:
+        if isinstance(outcome := outcomes.pop(0), Fatal):
+            raise outcome
+        return outcome
+
+    with memory_broker() as broker:
+        broker.run(own)
+        recovering.map(["a"], store="a.db", failed="keep")
+        ((id,),) = query("SELECT task FROM results")
+        broker.client.retry(id, delay=5)
+        broker.advance(10 if has_finished else 0)
+        assert (recovering.map(["a"], store="a.db"), query("SELECT task FROM results")) == (["a"], [(id,)])
