@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
@@ -243,6 +244,53 @@ class GroupResult(AsyncResult):
             handle = self._app.group(info.id) if is_nested_group else self._app.handle(info.id)
             results.append(wrap_handle(self._app, handle))
         return results
+
+
+class EmptyGroupResult(GroupResult):
+    """The result of a group without members. No broker stores that group, so this object has no ``tq`` attribute."""
+
+    def __init__(self) -> None:
+        self._id, self._predecessors = str(uuid.uuid4()), []
+
+    @property
+    def id(self) -> str:
+        return self._id
+
+    task_id = id
+
+    @property
+    def state(self) -> str:
+        return SUCCESS
+
+    status = state
+
+    @property
+    def results(self) -> list[AsyncResult]:
+        return []
+
+    def get(self, timeout: float | None = None, propagate: bool = True) -> Any:
+        return []
+
+    def failed(self) -> bool:
+        return False
+
+    def completed_count(self) -> int:
+        return 0
+
+    def revoke(self, terminate: bool = False, wait: bool = False, timeout: float | None = None) -> None:
+        pass
+
+    def forget(self) -> None:
+        pass
+
+    def __len__(self) -> int:
+        return 0
+
+    def __bool__(self) -> bool:
+        return True
+
+    def _fetch_info(self) -> None:
+        return None
 
 
 def _iter_members(client: Client, group: str) -> Iterator[TaskInfo]:

@@ -162,3 +162,52 @@ def test_the_errback_of_a_canvas_runs(broker: MemoryBroker, make: Callable[..., 
     make(fail.si(1), add.si(1, 1)).on_error(xsum.si([1, 2]))()
     broker.run_until_idle()
     assert [info.state for info in broker.client.list().tasks if info.type.endswith("xsum")] == ["completed"]
+
+
+@pytest.mark.parametrize(
+    "canvas", [group(), group([]), xsum.map([]), add.starmap([]), add.chunks([], 2)], ids=lambda _canvas: ""
+)
+def test_empty_group_needs_no_broker(canvas: Any) -> None:
+    result = canvas.delay()
+    assert (result.get(), result.join(), list(result), len(result), result.completed_count()) == ([], [], [], 0, 0)
+    assert (result.ready(), result.successful(), result.failed(), result.waiting()) == (True, True, False, False)
+    assert (result.revoke(), result.forget(), result.parent, result.traceback) == (None,) * 4
+    assert result
+    assert result != canvas.delay()
+
+
+@pytest.mark.parametrize(
+    ("canvas", "expected"),
+    [
+        (chord([], xsum.s()), 0),
+        (chord([], add.si(1, 2)), 3),
+        (group([]) | xsum.s(), 0),
+        (xsum.map([]) | xsum.s() | add.s(1), 1),
+        (chord([], group(xsum.s())), [0]),
+        (group(chord([], xsum.s()), add.s(1, 2)), [0, 3]),
+        (chain(add.s(1, 2), chord([], xsum.s())), 0),
+        (chain(add.s(1, 2), chord([], add.si(3, 4))), 7),
+        (add.s(1, 2) | group([]) | xsum.s() | add.s(1), 1),
+    ],
+)
+def test_empty_header_passes_an_empty_list(broker: MemoryBroker, canvas: Any, expected: Any) -> None:
+    assert canvas().get() == expected
+
+
+def test_empty_chord_waits_for_the_previous_task(broker: MemoryBroker) -> None:
+    with pytest.raises(TaskFailed):
+        (fail.s(1) | group([]) | xsum.s())().get()
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        chain,
+        lambda: add.s(1, 2) | group([]),
+        lambda: chain(add.s(1, 2), group([]), xsum.s()),
+        lambda: group(group([]), add.s(1, 2)),
+    ],
+)
+def test_ambiguous_empty_canvas_is_rejected(broker: MemoryBroker, build: Callable[[], Any]) -> None:
+    with pytest.raises(InvalidRequest):
+        build()()
