@@ -5,7 +5,12 @@ A call reaches the broker twice if its response was lost, or if a durable task r
 
 from __future__ import annotations
 
+from typing import Final
+from uuid import UUID
+
 from tq.client.models import Submitted
+
+_RANDOM_ID_VERSION: Final = 7
 
 
 def credit_own(item: Submitted, own_id: bytes) -> Submitted:
@@ -15,5 +20,10 @@ def credit_own(item: Submitted, own_id: bytes) -> Submitted:
 
 
 def credit_resent(item: Submitted, new_id: bytes) -> Submitted:
-    """Apply ``credit_own`` to a broker's response, which omits the ID and state of a hidden task."""
-    return item if item.state is None else credit_own(item, new_id)
+    """Apply ``credit_own`` to a broker's response, which omits the ID and state of a hidden task.
+
+    ``new_id`` is an ID that the client has generated. ``Client.once`` derives it from a key, so an earlier
+    call can have used it.
+    """
+    is_random = UUID(bytes=new_id).version == _RANDOM_ID_VERSION
+    return credit_own(item, new_id) if is_random and item.state is not None else item
