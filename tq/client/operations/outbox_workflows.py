@@ -2,19 +2,57 @@
 
 A row cannot list them, because the relays of older releases reject any further field. A workflow that fits into one row
 shows its parts anyway: each task or group outside a group waits for the step before it.
+
+Only a group's ``failed`` policy may leave no trace, as in a final group. The row's first task then has a header with
+the policies. A relay removes that header, whereas an older relay delivers it and ignores the policies.
 """
 
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import Any
+from typing import Any, Final
 
 from tq import limits
-from tq.model.task_spec import ON_DONE, ON_FAILURE, Spec, parse_each
+from tq.errors import PayloadTooLarge
+from tq.model.task_spec import ON_DONE, ON_FAILURE, Spec, encode, parse, parse_each
 from tq.model.workflow_parts import PartRole, WorkflowBatch
 
+_POLICIES_HEADER: Final = "tq-failed"
+_LETTERS: Final[dict[int, str]] = {PartRole.SKIPS_FAILED: "s", PartRole.KEEPS_FAILED: "k"}
+_ROLES: Final = {letter: int(role) for role, letter in _LETTERS.items()}
 
-def recognize_workflow(raws: list[bytes], groups: list[Any]) -> WorkflowBatch | None:
+
+def note_policies(raws: list[bytes], groups: list[Any], batch: WorkflowBatch) -> list[bytes]:
+    """Return a workflow's tasks for an outbox row, with the header if a relay needs it to recognize the workflow."""
+    policies = _format_policies(batch)
+    recognized = _recognize(raws, groups) if policies.strip("-") and raws else None
+    if recognized is None or len(recognized.parts) != len(batch.parts) or _format_policies(recognized) == policies:
+        return raws
+    first = parse(raws[0])
+    marked = encode(first._replace(headers=tuple(sorted([*first.headers, (_POLICIES_HEADER, policies)]))))
+    try:
+        parse(marked)
+    except PayloadTooLarge:  # The task's own headers matter more.
+        return raws
+    return [marked, *raws[1:]]
+
+
+def recognize_workflow(raws: list[bytes], groups: list[Any]) -> tuple[list[bytes], WorkflowBatch | None]:
+    """Return the tasks of an atomic batch as they were submitted, and its description if it is a whole workflow."""
+    batch = _recognize(raws, groups)
+    if batch is None or not raws or (policies := dict((first := parse(raws[0])).headers).get(_POLICIES_HEADER)) is None:
+        return raws, batch
+    for part, letter in zip(batch.parts, policies, strict=False):
+        part[1] = _ROLES.get(letter, part[1])
+    headers = tuple(pair for pair in first.headers if pair[0] != _POLICIES_HEADER)
+    return [encode(first._replace(headers=headers)), *raws[1:]], batch
+
+
+def _format_policies(batch: WorkflowBatch) -> str:
+    return "".join(_LETTERS.get(role, "-") for _position, role in batch.parts)
+
+
+def _recognize(raws: list[bytes], groups: list[Any]) -> WorkflowBatch | None:
     """Describe an atomic batch as a workflow, or return None unless it is exactly one complete chain."""
     specs = [spec for spec in parse_each(raws) if isinstance(spec, Spec)]
     if len(specs) < len(raws) or any(name is None or open_ms is not None for _id, name, open_ms, *_ in groups):

@@ -14,7 +14,7 @@ import trio
 from sqlalchemy.orm import Session
 
 from tests.unit.contrib.outbox.fixtures import app, arguments, broker, connection, double, rows, url
-from tq import Client, InvalidRequest, group
+from tq import Client, Fatal, InvalidRequest, group
 from tq.contrib.outbox import Relay, admin, outbox, statements
 from tq.contrib.outbox.tables import open_database, redact_url
 from tq.errors import ConfigError
@@ -72,6 +72,36 @@ def test_workflow_of_one_row_is_cancelled_as_a_whole(
     broker.client.retry_workflow(id)
     broker.worker(app)
     assert workflow.result(timeout=60) == 12
+
+
+@app.task
+def check(number: int) -> int:
+    if number < 0:
+        raise Fatal("negative")
+    return number
+
+
+@pytest.mark.parametrize(("failed", "expected"), [("skip", ["int"]), ("keep", ["int", "RemoteError"])])
+@pytest.mark.parametrize(
+    "extend",
+    [
+        lambda members: members,
+        lambda members: double.task(1).then(members),
+        lambda members: members.on_failure(double, 1),
+        lambda members: group([double.task(1)], failed="skip").then(members),
+    ],
+    ids=["alone", "after a task", "with an error handler", "after a group"],
+)
+def test_final_group_keeps_its_policy(
+    url: str, connection: sqlite3.Connection, broker: MemoryBroker, failed: Any, expected: list[str], extend: Any
+) -> None:
+    with outbox(connection):
+        id = extend(group([check.task(1), check.task(-1)], failed=failed)).submit().id
+    connection.commit()
+    Relay(url, app).send()
+    broker.worker(app)
+    assert [type(each).__name__ for each in app.workflow(id).result(timeout=60)] == expected
+    assert not any(broker.client.get(task.id).headers for task in broker.client.list_all())
 
 
 def test_invalid_task_is_rejected_inside_the_transaction(connection: sqlite3.Connection, broker: MemoryBroker) -> None:
