@@ -10,8 +10,10 @@ from tq.app.effects import Effects, client_call
 from tq.app.handle import outcome_error
 from tq.app.interfaces import AppInterface
 from tq.app.map.results_file import ResultsFile, Row
+from tq.client import decode
 from tq.client.clock import SteadyClock
-from tq.client.models import TaskInfo
+from tq.client.models import TaskInfo, state_name
+from tq.client.operations.pipelined import UndecodedTask
 from tq.client.sync_client import Client
 from tq.errors import BrokerUnavailable, NotFound, RemoteError, TqError, WaitTimeout
 from tq.model.enums import FINAL_STATE_NAMES, PART_HISTORY, PART_RESULT
@@ -24,10 +26,11 @@ _QUEUED: Final = ("pending", "scheduled")
 class Outcome(NamedTuple):
     row: Row
     error: TqError | None = None
+    is_void: bool = False  # Whether the task was cancelled or deleted, which says nothing about its input.
 
     @classmethod
-    def of_error(cls, id: str, error: TqError) -> Outcome:
-        return cls(Row(id, error=str(to_remote(error))), error)
+    def of_error(cls, id: str, error: TqError, *, is_void: bool = False) -> Outcome:
+        return cls(Row(id, error=str(to_remote(error))), error, is_void)
 
 
 class Backlog:
@@ -41,8 +44,8 @@ class Backlog:
 
     def find_continuing(self) -> Effects[list[str]]:
         """Return the started tasks that wait for a worker or for other tasks, which will cause further calls."""
-        infos = yield from self._get([*self.select("pending"), *self.select("waiting")], PART_HISTORY)
-        return [id for id, info in infos.items() if info is not None and _is_continuing(info)]
+        infos = yield from self._get_histories([*self.select("pending"), *self.select("waiting")])
+        return [id for id, info in infos.items() if _is_continuing(info)]
 
     def wait(self, seconds: float, ids: list[str] | None = None) -> Effects[None]:
         """Wait until about half of the tasks have finished."""
@@ -58,12 +61,10 @@ class Backlog:
         """Update the states, and move the outcomes of the finished tasks to the file."""
         self.collections += 1
         yield from self._read_states()
-        infos = yield from self._get(id for id, state in self.states.items() if not state or state in FINAL_STATE_NAMES)
-        # An operator may have retried a task since its state was read.
-        outcomes = {id: _to_outcome(id, info) for id, info in infos.items() if info is None or info.ended}
-        void = {id for id, info in infos.items() if info is None or info.state == "cancelled"}
-        self._file.finish(outcome.row for id, outcome in outcomes.items() if id not in void)
-        self._file.forget(void)
+        finished = [id for id, state in self.states.items() if not state or state in FINAL_STATE_NAMES]
+        outcomes = yield from self._get_outcomes(finished)  # An operator may have retried one of them meanwhile.
+        self._file.finish(outcome.row for outcome in outcomes.values() if not outcome.is_void)
+        self._file.forget(id for id, outcome in outcomes.items() if outcome.is_void)
         for id in outcomes:
             del self.states[id]
         return outcomes
@@ -72,20 +73,16 @@ class Backlog:
         """Store the results that are ready. Another thread may call this, because it leaves the states unchanged."""
         if (ids := self._file.list_queued()) and not self._has_test_broker():
             states = yield from client_call(self._app, Client.states, ids)
-            infos = yield from self._get(id for id, state in zip(ids, states, strict=True) if state == "completed")
-            outcomes = [_to_outcome(id, info) for id, info in infos.items() if info is not None and info.ended]
-            self._file.finish(outcome.row for outcome in outcomes if outcome.error is None)
+            completed = [id for id, state in zip(ids, states, strict=True) if state == "completed"]
+            outcomes = yield from self._get_outcomes(completed)
+            self._file.finish(outcome.row for outcome in outcomes.values() if outcome.error is None)
 
     def revive(self, ids: list[str]) -> Effects[list[str]]:
         """Take back and return those of the failed tasks that an operator has retried."""
-        infos = yield from self._get(ids)
-        revived = {
-            id: info.state
-            for id, info in infos.items()
-            if info is not None and (not info.ended or _to_outcome(id, info).error is None)
-        }
-        self.states |= revived
-        return [*revived]
+        outcomes = yield from self._get_outcomes(ids)
+        revived = [id for id in ids if id not in outcomes or outcomes[id].error is None]
+        self.states |= dict.fromkeys(revived, "pending")
+        return revived
 
     def load(self) -> Effects[None]:
         """Take the tasks from the file, which is right wherever an interrupt or a crash has occurred."""
@@ -97,8 +94,8 @@ class Backlog:
 
     def cancel_queued(self) -> Effects[list[str]]:
         """Cancel the tasks that have no work to lose, and return their IDs."""
-        infos = yield from self._get((id for id, state in self.states.items() if state in _QUEUED), PART_HISTORY)
-        ids = [id for id, info in infos.items() if info is not None and not _has_progress(info)]
+        infos = yield from self._get_histories(id for id, state in self.states.items() if state in _QUEUED)
+        ids = [id for id, info in infos.items() if not _has_progress(info)]
         if ids:
             # A cancellation would interrupt a task that has just started, whereas postponing it fails harmlessly.
             yield client_call(self._app, Client._try_postpone, ids, HOLD_S)
@@ -116,10 +113,19 @@ class Backlog:
         if ids := [*self.states]:
             self.states = dict(zip(ids, (yield from client_call(self._app, Client.states, ids)), strict=True))
 
-    def _get(self, ids: Iterable[str], parts: int = PART_RESULT) -> Effects[dict[str, TaskInfo | None]]:
-        ids = list(ids)
-        infos = (yield from client_call(self._app, Client._get_many, ids, parts)) if ids else []
-        return dict(zip(ids, infos, strict=True))
+    def _get_outcomes(self, ids: list[str]) -> Effects[dict[str, Outcome]]:
+        """Return the outcomes of those of the tasks that are finished or deleted."""
+        tasks = yield from self._get(ids, PART_RESULT)
+        return {id: outcome for id, task in tasks if (outcome := _to_outcome(id, task)) is not None}
+
+    def _get_histories(self, ids: Iterable[str]) -> Effects[dict[str, TaskInfo]]:
+        """Return those of the tasks that still exist."""
+        tasks = yield from self._get(list(ids), PART_HISTORY)
+        return {id: decode.task_info(*task) for id, task in tasks if task is not None}
+
+    def _get(self, ids: list[str], parts: int) -> Effects[Iterable[tuple[str, UndecodedTask | None]]]:
+        tasks = (yield from client_call(self._app, Client._get_many, ids, parts)) if ids else []
+        return zip(ids, tasks, strict=True)
 
 
 def _has_progress(info: TaskInfo) -> bool:
@@ -132,13 +138,17 @@ def _is_continuing(info: TaskInfo) -> bool:
     return info.ended or (_has_progress(info) and not is_dormant)  # An ended task must still be collected.
 
 
-def _to_outcome(id: str, info: TaskInfo | None) -> Outcome:
-    if info is not None and (error := outcome_error(info)) is not None:
-        return Outcome.of_error(id, error)
-    if info is None or info.result is None:
-        message = f"task {id} or its result was deleted before it was read. Check `result_ttl` and the retention."
-        return Outcome.of_error(id, NotFound(message))
-    return Outcome(Row(id, info.result, info.result_content_type))
+def _to_outcome(id: str, task: UndecodedTask | None) -> Outcome | None:
+    """Return None for an unfinished task."""
+    if task is not None:
+        if state_name(task.view["state"]) != "completed":
+            info = decode.task_info(*task)
+            error = outcome_error(info) if info.ended else None
+            return None if error is None else Outcome.of_error(id, error, is_void=info.state == "cancelled")
+        if (result := task.view.get("result")) is not None:
+            return Outcome(Row(id, result, task.view.get("result_content_type")))
+    message = f"task {id} or its result was deleted before it was read. Check `result_ttl` and the retention."
+    return Outcome.of_error(id, NotFound(message), is_void=task is None)
 
 
 def to_remote(error: TqError) -> RemoteError:

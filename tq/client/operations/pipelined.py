@@ -3,27 +3,33 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from tq.client import decode
 from tq.client.effects import AwaitReply, Operation, StartRequest, bind_request, expect_reply
 from tq.client.ids import to_bytes
-from tq.client.models import TaskInfo
 from tq.client.operations.base import BaseOperations
 from tq.errors import InvalidState, NotFound, Unsupported
+from tq.model.views import TaskView
 from tq.protocol import messages as m
 
 IN_FLIGHT_MAX: Final = 200
 
 
+class UndecodedTask(NamedTuple):
+    """The arguments of ``decode.task_info``."""
+
+    view: TaskView
+    log_index: int
+
+
 class PipelinedOperations(BaseOperations):
-    def _get_many(self, ids: Sequence[str], parts: int) -> Operation[list[TaskInfo | None]]:
-        """Return each task, or None if it does not exist."""
+    def _get_many(self, ids: Sequence[str], parts: int) -> Operation[list[UndecodedTask | None]]:
+        """Return each task, or None if it does not exist. The caller decodes only what it needs."""
         raw_ids = [to_bytes("ids", id) for id in ids]
         replies = yield from self._request_each(
             raw_ids, lambda rid, id: m.GetTask(rid, id, parts, self.read_index(), False), m.GetReply
         )
-        return [None if reply is None else decode.task_info(reply.task, reply.index) for reply in replies]
+        return [None if reply is None else UndecodedTask(reply.task, reply.index) for reply in replies]
 
     def _try_postpone(self, ids: Sequence[str], seconds: int) -> Operation[None]:
         """Delay those of the tasks that ``update`` accepts."""
@@ -35,9 +41,9 @@ class PipelinedOperations(BaseOperations):
     ) -> Operation[list[Any]]:
         replies: list[Any] = []
         for start in range(0, len(items), IN_FLIGHT_MAX):
-            calls = []
+            calls, deadline_ms = [], self.deadline_ms(None)
             for item in items[start : start + IN_FLIGHT_MAX]:
-                calls.append((yield StartRequest(bind_request(item, make), self.deadline_ms(None))))
+                calls.append((yield StartRequest(bind_request(item, make), deadline_ms)))
             for call in calls:
                 try:
                     replies.append(expect_reply((yield AwaitReply(call)), reply_class))
