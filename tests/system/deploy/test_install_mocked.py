@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from tests.system.deploy.machines import blocks
 from tests.system.deploy.mock_machine import MockMachine, mock_machine
 from tests.unit.cli.commands.config_files import init
 
@@ -55,9 +57,61 @@ def test_upgrade_keeps_what_it_did_not_create(machine: MockMachine, script: str)
     assert machine.run(f"cat {path}") == content
 
 
+def test_no_deletion_is_suggested_unless_an_environment_remains(machine: MockMachine) -> None:
+    assert "delete" not in machine.run(f"install.sh; {UPGRADE}")
+
+
 def test_manual_installation_is_kept_and_reported(machine: MockMachine) -> None:
     output = machine.run(f"python3 -m venv /opt/tq; {UPGRADE}; {UPGRADE}")
     assert machine.run("ls -d /opt/tq-environments/*.old") in output
+
+
+@pytest.mark.parametrize("command", ["install.sh", "install.sh single", CREATE])
+def test_old_python_is_rejected_before_any_change(machine: MockMachine, command: str) -> None:
+    assert "3.11" in machine.fail(f"echo 3.10 > /run/python; {command}")
+    assert machine.run("find /opt /var/lib /usr/local/bin -mindepth 1; test ! -e /etc/tq") == ""
+
+
+@pytest.mark.parametrize("install", ["install.sh", "python3 -m venv /opt/tq"])
+@pytest.mark.parametrize("change", ["true", "ln -sf /usr/bin/missing /opt/tq/bin/python"], ids=["replaced", "removed"])
+def test_upgrade_rebuilds_the_environment_for_a_new_python(machine: MockMachine, install: str, change: str) -> None:
+    machine.run(f"{install}; touch /opt/tq/lib/python3.11/site-packages/shop; echo 3.13 > /run/python; {change}")
+    assert "install.sh upgrade" in machine.fail("install.sh")
+    output = machine.run(UPGRADE)
+    machine.run(f"{UPGRADE}; /usr/local/bin/tq --version")
+    assert machine.run("find /opt -name shop").partition("/lib/")[0] in output
+
+
+GENERATED, ROTATED, OTHER = "tqs://:tq_id_first@a,b?ca=A", "tqs://:tq_id_second@c?ca=B", "tqs://:tq_other_key@a,b?ca=A"
+CHOSEN = "tqs://ci:$a'b\"c`d%2C%20é@:#@a,b?ca=A"
+WORKER_URLS = {  # The installed URL, the next one, and whether that may replace it.
+    "repeated": (CHOSEN, CHOSEN, True),
+    "rotated": (GENERATED, ROTATED, True),
+    "without the colon": (GENERATED.replace("//:", "//"), ROTATED, True),
+    "chosen secret rotated": (CHOSEN, GENERATED, True),
+    "new chosen secret": (CHOSEN, "tqs://ci:another-secret@a,b?ca=B", True),
+    "another key": (GENERATED, OTHER, False),
+    "another name": (CHOSEN, CHOSEN.replace("ci:", "web:"), False),
+    "another cluster": (CHOSEN, ROTATED, False),
+    "no key": (GENERATED, "tqs://a:7379,b?ca=A", False),
+    **{f"secret with {mark!r}": (CHOSEN, f"tqs://ci:a{mark}b@a,b?ca=A", False) for mark in "\\, \n"},
+}
+
+
+@pytest.mark.parametrize(("first", "second", "is_accepted"), WORKER_URLS.values(), ids=WORKER_URLS)
+def test_worker_keeps_its_key(machine: MockMachine, first: str, second: str, is_accepted: bool) -> None:
+    machine.run(f"install.sh worker localhost shop <<< {shlex.quote(first)}")
+    process = machine.try_run(f"install.sh worker localhost shop <<< {shlex.quote(second)}")
+    assert (process.returncode == 0) == is_accepted, process.stdout
+    assert machine.run("cat /etc/tq/worker.env") == f"TQ_BROKERS={second if is_accepted else first}"
+    machine.fail(f"{AS_WORKER} cat /etc/tq/worker.env")
+
+
+def test_manual_uninstalls_everything_but_the_data(machine: MockMachine) -> None:
+    machine.run(f"install.sh single; install.sh worker localhost shop <<< {shlex.quote(GENERATED)}")
+    machine.run(blocks("Uninstalling")[0][1])
+    assert machine.run("find /opt /usr/local /usr/lib/sysusers.d -name 'tq*'") == ""
+    machine.run("test -e /etc/tq/broker.toml; test -d /var/lib/tq")
 
 
 CA_FILES = {  # How the node's files are changed, and whether every user may then read the CA file.
