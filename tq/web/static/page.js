@@ -208,9 +208,9 @@ document.addEventListener("click", ({target}) => {
   setTimeout(() => target.classList.remove("copied"), 2000);
 });
 
-/** A page restored from the browser's history gets new form tokens, so that a click repeats the action. */
+/** A page restored from the browser's history gets new form tokens, so that a click repeats the action. Their timestamp stays. */
 addEventListener("pageshow", (event) => {
-  if (event.persisted) for (const field of document.getElementsByName("once")) field.value = [...crypto.getRandomValues(new Uint32Array(4))].join("-");
+  if (event.persisted) for (const field of document.getElementsByName("once")) field.value = field.value.slice(0, 15) + [...crypto.getRandomValues(new Uint32Array(4))].join("-");
 });
 
 document.addEventListener("keydown", (event) => {
