@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
-from tests.integration.cluster.processes import Sandbox, eventually, tq
+import pytest
+
+from tests.integration.cluster.processes import Broker, Sandbox, eventually, tq
 from tq import Client, Retry
 
 SOURCE = """
@@ -63,3 +66,25 @@ def test_renamed_compensations_and_changed_failed_steps_are_reported(sandbox: Sa
     assert [(task["id"], task["status"]) for task in json.loads(renamed.stdout)["tasks"]] == [
         (id, "fails") for id in ids
     ]
+
+
+@pytest.mark.parametrize(
+    ("command", "is_warned"),
+    [
+        ("replay own", False),
+        ("replay own TQ_BROKERS", True),
+        ("replay own --brokers", False),
+        ("cron sync own TQ_BROKERS", True),
+        ("submit --app own --type job TQ_BROKERS", True),
+    ],
+)
+def test_app_with_its_own_brokers_is_not_ignored(
+    shared_broker: Broker, tmp_path: Path, command: str, is_warned: bool
+) -> None:
+    *arguments, last = command.split()
+    # Each case fails if it connects to the closed port, or to the default one.
+    own = shared_broker.address if last == "own" else "127.0.0.1:1"
+    (tmp_path / "own.py").write_text(f"import tq\napp = tq.App({own!r})\n@app.task(name='job')\ndef job(): ...")
+    arguments += {"own": [last], "--brokers": [last, shared_broker.address], "TQ_BROKERS": []}[last]
+    done = tq(*arguments, brokers=shared_broker.address if last == "TQ_BROKERS" else "", cwd=tmp_path)
+    assert (done.returncode, own in done.stderr) == (0, is_warned), done
