@@ -212,3 +212,15 @@ def test_file_that_is_not_a_history_is_rejected(content: bytes, tmp_path) -> Non
     (path := tmp_path / "history.json").write_bytes(content)
     with pytest.raises(InvalidRequest):
         assert_replays(App(), path)
+
+
+@pytest.mark.parametrize("is_device", [False, True])
+def test_oversized_file_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_device: bool) -> None:
+    path = Path("/dev/zero") if is_device else tmp_path / "history.json"
+    if is_device:
+        monkeypatch.setattr("tq.testing.replay.FILE_BYTES_MAX", 2 << 20)
+    else:
+        with path.open("wb") as file:
+            file.truncate(4 << 30)
+    with pytest.raises(InvalidRequest, match="MiB"):
+        assert_replays(App(), path)
