@@ -461,7 +461,8 @@ class SimRuntime(SimCluster):
                 self._has_incremental_work = bool(
                     queries.list_unfinished_jobs(broker.txn)
                 ) or queries.has_workflow_work(broker.txn)
-            if self._has_incremental_work:  # Each tick does a part of this work.
+            # Each tick does a part of this work.
+            if self._has_incremental_work or broker.authenticator.password_checker.is_busy:
                 host.tick_ms = min(host.tick_ms, self.now_ms + periodic.TICK_MS)
                 continue
             # Leases age only while the node ticks. Running simulated workers renew their leases, so those need no

@@ -48,6 +48,25 @@ def test_invalid_url_is_rejected_without_showing_its_password(url: str) -> None:
         assert "planted" not in f"{caught.value} {caught.value.detail}"
 
 
+@pytest.mark.parametrize(
+    ("brokers", "advice"),
+    [
+        ('"tqs://:k@a?ca=system"', "quotes"),
+        ("'a:7379'", "quotes"),
+        ('"a"', "quotes"),
+        ("/srv/queue", "embedded:"),
+        ("./queue", "embedded:"),
+        ("~/queue", "embedded:"),
+        ("tqs://ada:first,second@a", "percent-encode"),
+        ("tqs://ada:first;second@a", "percent-encode"),
+        (f"tq_0123456789ab_{'c' * 49}", "TQ_API_KEY"),
+    ],
+)
+def test_mistake_is_named(brokers: str, advice: str) -> None:
+    with pytest.raises(InvalidRequest, match=advice):
+        parse(brokers)
+
+
 def test_only_default_ports_are_omitted() -> None:
     addresses = [("a", 7379), ("::7379", 7379), ("b", 17379)]
     url = format_url(addresses, "C", ":k")

@@ -490,3 +490,10 @@ def test_api_key_in_the_environment_is_not_sent_to_the_test_broker(monkeypatch: 
         monkeypatch.setenv("TQ_API_KEY", other.client.create_key("shop", "app").key)
     with memory_broker() as broker:
         assert broker.client.list().tasks == []
+
+
+def test_key_with_a_chosen_secret_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tq.auth.passwords.ROUNDS", 4)
+    with memory_broker() as broker:
+        key = broker.client.create_key("ada", key="ada:correct-horse-battery").key
+        assert broker.new_client(api_key=key).who_am_i().name == "ada"

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 import structlog
 
 from tq import portability
+from tq.auth import passwords
 from tq.auth.api_keys import ApiKey, parse_file
 from tq.config import Config, read_private_file
 from tq.errors import ConfigError, InvalidRequest
@@ -50,6 +51,9 @@ def read_admin_keys(file: str) -> Sequence[ApiKey]:
         return ()
     data = read_private_file("auth.admin_key_file", file)
     try:
-        return parse_file(user_files.decode_text(data))
+        text = user_files.decode_text(data)
+        if passwords.parse(text):  # It could be guessed, and only the cluster's own keys have a slow hash.
+            raise ValueError("it needs a generated key, not a chosen secret or a URL. Run `tq keys new FILE`")
+        return parse_file(text)
     except (InvalidRequest, ValueError) as error:
         raise ConfigError(f'cannot use auth.admin_key_file = "{file}": {error}') from error

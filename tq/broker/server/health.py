@@ -69,11 +69,13 @@ class HealthEndpoints:
     Attributes:
         tls: The TLS settings, or None if the node has no certificate.
         visible_queues: Returns the queues that an API key, or a request without one, may read. None denies access.
+        prepare_key: Calls its second argument when ``visible_queues`` can validate the API key.
     """
 
     routes: Routes
     tls: ClientTls | None = None
     visible_queues: Callable[[str | None], QueueScope | None] = lambda _key: ALL_QUEUES
+    prepare_key: Callable[[str, Callable[[], None]], None] | None = None
 
 
 async def serve_health(listener: socket.socket, endpoints: HealthEndpoints, connections: HealthConnections) -> None:
@@ -162,6 +164,11 @@ async def _handle_request(
             return
     connections.mark_active(scope)
     scope.deadline = math.inf
+    if endpoints.prepare_key is not None and (key := _bearer_key(event)) is not None:
+        prepared = trio.Event()
+        endpoints.prepare_key(key, prepared.set)
+        with trio.move_on_after(IO_TIMEOUT_S):  # The broker may stop in the meantime.
+            await prepared.wait()
     response = _route_request(event, endpoints)
     # A slow handler returns a generator, which computes the response in chunks so that other tasks can run.
     status, content_type, body = response if isinstance(response, tuple) else await _run_chunks(response)

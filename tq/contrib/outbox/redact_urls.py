@@ -18,7 +18,9 @@ SECRET_PARAMETERS: Final = ("password", "sslpassword", "oauth_client_secret")
 
 # As in libpq, the user and password end at the first "@" that precedes any "/".
 _URL: Final = re.compile(r"[^:]*://(?:(?P<user>[^:@/]*)(?P<password>:[^@/]*)?@)?(?P<location>[^?]*)")
-_IN_TEXT: Final = re.compile(r"(://[^\s:/]*:)\S+(?=@)|(password\s*=\s*)\S+", re.IGNORECASE)
+# This also matches if no "@" follows, because a search that failed would start again at each "://" of a long word.
+_URL_IN_TEXT: Final = re.compile(r"(://[^\s:/]*:)(\S+(?=@))?\S*")
+_PARAMETER_IN_TEXT: Final = re.compile(r"(password\s*=\s*)\S+", re.IGNORECASE)
 _PARAMETER: Final = re.compile(r"(password|pwd)\s*=", re.IGNORECASE)
 
 
@@ -83,5 +85,8 @@ def redact(text: str, secrets: Iterable[str]) -> str:
         # A short password also occurs inside ordinary words, where masking it would reveal it.
         pattern = re.escape(secret) if len(secret) >= 8 else rf"(?<!\w){re.escape(secret)}(?!\w)"
         text = re.sub(pattern, MASK, text)
-    # Keep the text before the password, which is either `://user:` (group 1) or `password=` (group 2).
-    return _IN_TEXT.sub(lambda match: (match[1] or match[2]) + MASK, text)
+    return _PARAMETER_IN_TEXT.sub(rf"\1{MASK}", _URL_IN_TEXT.sub(_mask_password, text))
+
+
+def _mask_password(url: re.Match[str]) -> str:
+    return url[0] if url[2] is None else url[1] + MASK + url.string[url.end(2) : url.end()]

@@ -55,6 +55,7 @@ CHOSEN = {
     **{f"chosen secret with {mark!r}": f"ada:{HEAD}{mark}{TAIL}" for mark in ",; /?"},
     "chosen secret that ends like a port": f"ada:{SECRET}:1",
     "URL with a space in its secret": f"tqs://ada:{HEAD} {TAIL}@{CLOSED}",
+    "URL with an encoded secret and no at sign": f"tqs://ada:a%20{SECRET}{CLOSED}",
     "URL with a chosen secret and no host": f"tqs://ada:{SECRET}",
 }
 """The forms that are masked where an address, a key or a key's file is expected."""
