@@ -11,6 +11,7 @@ import attrs
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound, TqError
 from tq.model.enums import FINAL_STATES, State, SubmitOutcome
+from tq.model.task_spec import ON_SUCCESS
 from tq.statemachine import commands as c
 
 if TYPE_CHECKING:
@@ -18,6 +19,10 @@ if TYPE_CHECKING:
     from tq.model.task_spec import Spec
 
 NO_FAILURE = ("unneeded", "replaced")
+
+
+def _is_failure(state: State, reason: str | None) -> bool:
+    return state in FINAL_STATES and state is not State.COMPLETED and reason not in NO_FAILURE
 
 
 @dataclass
@@ -104,11 +109,7 @@ class Groups:
         return group.retries > 0 or any(self.state_of(member)[0] not in FINAL_STATES for member in group.members)
 
     def has_failed(self, group: Group) -> bool:
-        fates = [self.state_of(member) for member in group.members if not member.is_step]
-        return any(
-            state in FINAL_STATES and state is not State.COMPLETED and reason not in NO_FAILURE
-            for state, reason in fates
-        )
+        return any(_is_failure(*self.state_of(member)) for member in group.members if not member.is_step)
 
     def replace_member(self, former: bytes, successor: bytes) -> None:
         home = self.group_of(former)
@@ -244,6 +245,26 @@ class Groups:
         group.alone |= alone
         self.queue_work("retry alone" if alone else "retry", group, delay)
         return [State.RUNNING, None]
+
+    def reject_lost(self, id: bytes) -> list[Any] | None:
+        """Return the response to the retry of a group that has failed only because of purged members, or None."""
+        return [self.groups[id].state, InvalidState("")] if id in self.groups and self._is_lost(id) else None
+
+    def _is_lost(self, id: bytes) -> bool:
+        item = self.model.edges.item(self.original_of(id))
+        if item is None:
+            return True
+        if isinstance(item, Group):
+            is_changing = item.retries or (item.cancelled and item.state is State.RUNNING)
+            failed = [member.id for member in item.rows if _is_failure(*self.state_of(member))]
+            return self.has_failed(item) and not is_changing and all(map(self._is_lost, failed))
+        edges = item.spec.depends_on if _is_failure(item.state, item.reason) and not item.released else ()
+        parents = {
+            id: self.model.edges.item(id) or self.model.tombstones.get(id) for id, on in edges if on == ON_SUCCESS
+        }
+        return any(
+            self._is_lost(id) for id, each in parents.items() if each is None or each.state is not State.COMPLETED
+        )
 
     def purge(self, group: Group) -> list[Any]:
         if group.state not in FINAL_STATES:

@@ -33,6 +33,7 @@ class Group:
         placeholder_rows: The number of positions held by aliases and purged members.
         original: The group whose members this one lists in another order (``mirrors.py``), or empty.
         mirrors: The groups whose ``original`` is this one.
+        purged_failure_count: The number of failed members that were purged on their own.
         is_retried_alone: In this entry, resuming the group does not restore the tasks skipped because of it.
         is_dirty: The group's state must be derived again.
     """
@@ -57,6 +58,7 @@ class Group:
     placeholder_rows: int = 0
     original: bytes = b""
     mirrors: list[bytes] = attrs.field(factory=list)
+    purged_failure_count: int = 0
     member: Membership | None = None
     is_retried_alone: bool = False
     is_dirty: bool = False
@@ -69,7 +71,7 @@ class Group:
         """
         fields = attrs.astuple(self, recurse=False)
         _id, name, created, state, reason, *rest, member, _is_retried_alone, _is_dirty = fields
-        for later_field in (self.mirrors, self.original, self.placeholder_rows):
+        for later_field in (self.purged_failure_count, self.mirrors, self.original, self.placeholder_rows):
             if later_field:
                 break
             rest.pop()  # Empty fields at the end are omitted, to match the rows of older formats.
