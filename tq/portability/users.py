@@ -101,15 +101,15 @@ def find_user_name(user: int) -> str | None:
     return None
 
 
-def become_user(user: int, group: int) -> None:
-    """Permanently replace root's IDs and groups."""
+def become_user(user: int, group: int | None) -> None:
+    """Permanently replace root's IDs and groups. Without ``group``, the account's own is used."""
     if sys.platform != "win32":
         os.setgid(_join_groups(user, group))
         os.setuid(user)
 
 
 @contextmanager
-def act_as_user(user: int, group: int) -> Iterator[None]:
+def act_as_user(user: int, group: int | None) -> Iterator[None]:
     """Replace root's effective IDs and its groups until the block ends."""
     with ExitStack() as undo:
         if sys.platform != "win32":
@@ -125,11 +125,11 @@ def split_path(path: str) -> list[str]:
     return ["/"] * path.startswith("/") + [name for name in path.split("/") if name]
 
 
-def _join_groups(user: int, group: int) -> int:
-    """Take a user's groups, and return the primary one. Root's own group, which `chown USER` leaves, is replaced."""
+def _join_groups(user: int, group: int | None) -> int:
+    """Take a user's supplementary groups, and return the primary one."""
+    own_group = NO_GROUP
     if sys.platform != "win32":
         name = find_user_name(user)
         own_group = NO_GROUP if name is None else pwd.getpwuid(user).pw_gid
         os.setgroups([] if name is None else os.getgrouplist(name, own_group))
-        group = group or own_group
-    return group
+    return own_group if group is None else group

@@ -91,6 +91,26 @@ def test_concurrent_writer_is_rejected(tmp_path: Path) -> None:
     assert file.read_bytes() == b"first"
 
 
+def test_share_that_changes_the_owner_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+    for content in b"new", b"replaced":
+        replace(tmp_path / "key", content)
+        assert (tmp_path / "key").read_bytes() == content
+
+
+def test_share_without_stable_inodes_causes_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os.path, "samestat", lambda *_: False)
+    with pytest.raises(BlockingIOError):
+        replace(tmp_path / "key", b"new")
+
+
+def test_leftover_draft_is_not_reused(tmp_path: Path) -> None:
+    (tmp_path / "other").write_bytes(b"other")
+    (tmp_path / "key.new").hardlink_to(tmp_path / "other")
+    replace(tmp_path / "key", b"new")
+    assert [(tmp_path / name).read_bytes() for name in ("key", "other")] == [b"new", b"other"]
+
+
 def test_pipe_is_written_directly(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)

@@ -22,6 +22,7 @@ class WrapperState:
         self.lifespan_lock = threading.Lock()
         self.open_lifespans = 0
         self.last_stop: object = None
+        self.has_reported_stop = False
 
     def record_stop(self) -> None:
         """Keep later requests from starting a worker, and wait for any request that is starting one."""

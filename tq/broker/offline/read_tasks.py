@@ -32,6 +32,15 @@ def lock_data_dir(root: str, *, create: bool = True) -> Iterator[RealDisk]:
         ConfigError: ``root`` is not a data directory, or a broker is using it.
         StorageFailed: The directory cannot be locked.
     """
+    try:
+        os.stat(os.path.join(root, STORE_DIRECTORY))
+    except PermissionError as error:
+        raise StorageFailed(
+            f'user {os.geteuid()} may not open the data directory "{root}". Check its owner and its parent '
+            "directories, or run this command with the broker's user and groups, as with `docker exec -u`"
+        ) from error
+    except OSError:
+        pass  # The next check reports it.
     if not os.path.isdir(os.path.join(root, STORE_DIRECTORY)):
         raise ConfigError(f'"{root}" is not a tq data directory: it has no "{STORE_DIRECTORY}" subdirectory')
     # A broker rejects a new directory on a network file system. That check is not wanted for offline use.

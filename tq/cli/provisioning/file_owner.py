@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import json
 import os
+import stat
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import IO, Any, Final, NoReturn
+from pathlib import Path
+from typing import IO, Any, Final, NamedTuple, NoReturn
 
 import typer
 
@@ -19,6 +21,11 @@ from tq import errors, portability
 from tq.cli.base import EXIT_FAILED, EXIT_INTERRUPTED, fail
 
 REPORT_BYTES_MAX: Final = 1 << 20
+
+
+class _Owner(NamedTuple):
+    user: int
+    group: int | None
 
 
 def run_as_owner(folder: str, work: Callable[[], Any]) -> Any:
@@ -55,25 +62,38 @@ def as_owner(folder: str) -> Iterator[None]:
     if (owner := _find_other_owner(folder)) is None:
         yield
         return
-    with portability.act_as_user(owner.st_uid, owner.st_gid):
+    with portability.act_as_user(owner.user, owner.group):
         yield
 
 
-def _find_other_owner(folder: str) -> os.stat_result | None:
+def _find_other_owner(folder: str) -> _Owner | None:
     from tq.system.queue_directory import IDENTITY, USERS_LOCK
 
     if os.geteuid() == 0:
         for name in (".", IDENTITY, USERS_LOCK):  # A volume can belong to root although the broker's files do not.
             with suppress(OSError):  # The command itself creates or reports a missing directory.
-                if (status := os.lstat(os.path.join(folder, name))).st_uid:
-                    return status
+                real = Path(os.path.realpath(folder))
+                if (status := os.lstat(real / name)).st_uid:
+                    # `chown USER` leaves root's group on the files, so that alone does not show a membership.
+                    return _Owner(status.st_uid, status.st_gid if status.st_gid or _needs_roots_group(real) else None)
     return None
 
 
-def _run_child(owner: os.stat_result, work: Callable[[], Any], pipe: IO[str]) -> NoReturn:
+def _needs_roots_group(real: Path) -> bool:
+    """Return whether the owner can only have used a directory as a member of group 0, as in some containers."""
+    for path in (*reversed(real.parents), real):
+        if (status := path.lstat()).st_uid:
+            return False  # That user could forge the rest of the path.
+        group_bit, others_bit = (stat.S_IWGRP, stat.S_IWOTH) if path == real else (stat.S_IXGRP, stat.S_IXOTH)
+        if not status.st_gid and status.st_mode & (group_bit | others_bit) == group_bit:
+            return True
+    return False
+
+
+def _run_child(owner: _Owner, work: Callable[[], Any], pipe: IO[str]) -> NoReturn:
     code = EXIT_FAILED
     try:
-        portability.become_user(owner.st_uid, owner.st_gid)
+        portability.become_user(owner.user, owner.group)
         portability.kill_when_parent_dies()  # Changing the user would reset this.
         try:
             report = {"result": work()}

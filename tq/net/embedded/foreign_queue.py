@@ -9,7 +9,9 @@ from __future__ import annotations
 import errno
 import os
 import socket
+import stat
 from contextlib import ExitStack, suppress
+from shlex import quote
 from typing import Final, NamedTuple
 
 from tq import portability
@@ -58,8 +60,15 @@ class ForeignQueue(NamedTuple):
     def _pin_socket(self, opened: ExitStack) -> str:
         """Return an address that stays bound to the checked socket, whatever happens to the path."""
         for part in portability.walk_path(self.path, opened):
-            if part.status.st_uid not in (0, self.owner) or part.is_shared:
-                raise self.reject(f"root does not trust its path, because a third user can change {part.path}")
+            if (user := part.status.st_uid) not in (0, self.owner):
+                raise self.reject(f"root does not trust its path, because a third user (ID {user}) owns {part.path}")
+            if part.is_shared:
+                is_public = part.status.st_mode & stat.S_IWOTH
+                writers, change = ("every user", "go-w") if is_public else ("its group", "g-w")
+                raise self.reject(
+                    f"root does not trust its path, because {writers} may write to {part.path}. "
+                    f"`chmod {change} {quote(part.path)}` removes that permission"
+                )
         file = portability.pin_file(part, SOCKET, opened)
         if not file.is_socket or file.status.st_uid != self.owner:
             raise self.reject(f"{SOCKET} is not that user's socket")

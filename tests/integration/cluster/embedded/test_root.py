@@ -18,11 +18,12 @@ from tests.integration.cluster.embedded.queues import WAIT_S
 from tq import App, AsyncClient, Client
 from tq.auth import api_keys
 from tq.broker.doctor import check_node
+from tq.broker.offline.read_tasks import lock_data_dir
 from tq.broker.offline.stopped_node import open_stopped_node
 from tq.cli.provisioning.file_owner import run_as_owner
 from tq.client.cluster_identity import Match, compare
 from tq.config import load
-from tq.errors import ConfigError, DiskFull
+from tq.errors import ConfigError, DiskFull, StorageFailed
 from tq.net.embedded.directory import create_queue
 from tq.net.options import ConnectionOptions
 from tq.store.lmdb_store import LmdbStore
@@ -174,6 +175,14 @@ def test_no_third_user_can_redirect_the_path(running, site, user, group, mode, l
         assert compare(client, [f"embedded:{site}/queue"], WAIT_S) is (Match.SAME if is_trusted else Match.UNREACHABLE)
 
 
+@pytest.mark.parametrize(("mode", "change"), [(0o775, "g-w"), (0o757, "go-w"), (0o777, "go-w")])
+def test_error_names_the_permission_to_remove(running, site, mode, change):
+    (site / "home").chmod(mode)
+    link(site / "home/queue", running, OWNER)
+    with pytest.raises(ConfigError, match=f"chmod {change} {site}/home"):
+        connect(site / "home/queue")
+
+
 @pytest.mark.parametrize("kind", ["link", "root's socket", "root's listener"])
 def test_nothing_is_sent_to_another_socket(running, site, stopped, kind):
     with socket.socket(socket.AF_UNIX) as decoy:
@@ -230,6 +239,34 @@ def test_offline_work_cannot_regain_root(stopped, directory_owner, group):
     os.chown(stopped, *directory_owner)
     ids = run_as_owner(str(stopped), lambda: [os.getresuid(), os.getresgid(), os.getgroups()])
     assert ids == [[OWNER] * 3, [group] * 3, []]
+
+
+@forks
+@pytest.mark.parametrize(
+    ("volume_mode", "queue_owner", "queue_mode", "group"),
+    [
+        (0o770, OWNER, 0o700, 0),
+        (0o755, 0, 0o770, 0),
+        (0o755, 0, 0o775, 0),
+        (0o775, OWNER, 0o700, 65_534),
+        (0o755, 0, 0o777, 65_534),
+    ],
+)
+def test_offline_work_keeps_group_0_only_if_the_owner_needs_it(
+    site, stopped, volume_mode, queue_owner, queue_mode, group
+):
+    os.chown(stopped / "users.lock", OWNER, 0)
+    os.chown(stopped, queue_owner, 0)
+    stopped.chmod(queue_mode)
+    site.chmod(volume_mode)
+    assert run_as_owner(str(stopped), lambda: [os.getgid(), os.access(stopped, os.W_OK)]) == [group, True]
+
+
+@forks
+def test_directory_that_its_owner_cannot_reach_is_not_reported_as_missing(site, stopped):
+    site.chmod(0o700)
+    with pytest.raises(StorageFailed, match=str(OWNER)):
+        run_as_owner(str(stopped), lambda: lock_data_dir(str(stopped)).__enter__())
 
 
 @forks

@@ -67,6 +67,22 @@ def test_request_starts_nothing_if_a_stop_has_followed_the_wrapping(create_queue
     assert is_running(queue) == is_started
 
 
+@pytest.mark.parametrize("protocol", ["wsgi", "asgi"])
+@pytest.mark.parametrize(("calls", "count"), [("stop", 1), ("start stop", 1), ("stop start", 0)])
+def test_request_after_a_stop_is_logged_once(directory, caplog, protocol, calls, count):
+    with App(edition=2027) as app:
+        app.task(name="nothing")(lambda: None)
+        queue = app.embedded(directory, concurrency=1)
+        send_request = wrap(queue, protocol)
+        for call in calls.split():
+            getattr(queue, call)()
+        caplog.clear()
+        send_request()
+        send_request()
+        queue.stop()
+    assert caplog.text.count("`stop()`") == count
+
+
 @pytest.mark.parametrize("shares_object", [True, False])
 def test_concurrent_lifespans_share_a_run_until_the_last_one_ends(create_queue, shares_object):
     queue, gate, turn = create_queue(), threading.Barrier(4, timeout=WAIT_S), threading.Lock()
