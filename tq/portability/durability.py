@@ -5,12 +5,14 @@ from __future__ import annotations
 import errno
 import os
 import sys
+from contextlib import suppress
 from typing import Final
 
 if sys.platform != "win32":
     import fcntl
 
 
+BTRFS_IOC_SYNC: Final = 0x9408  # From linux/btrfs.h.
 ZEROS_CHUNK_BYTES: Final = 1 << 20
 FULL_SYNC_UNSUPPORTED_ERRNOS: Final = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 
@@ -52,6 +54,13 @@ def sync_directory(path: str) -> None:
             sync_file(descriptor)
         finally:
             os.close(descriptor)
+
+
+def sync_btrfs(descriptor: int) -> None:
+    """Sync the btrfs file system that holds a file, so that it reports its free space correctly."""
+    if sys.platform == "linux":
+        with suppress(OSError):  # A sandbox can forbid the call. The figure then lags until the next periodic commit.
+            fcntl.ioctl(descriptor, BTRFS_IOC_SYNC)
 
 
 def allocate(descriptor: int, count: int) -> None:

@@ -1,4 +1,4 @@
-"""Full-disk scenarios on a small tmpfs: ``python -m tests.system.powerloss.small_disk NAME``.
+"""Full-disk scenarios for brokers: ``python -m tests.system.powerloss.small_disk NAME FILE_SYSTEM``.
 
 ``test_small_disk.py`` runs this in a mount namespace, so the file system is private and disappears with the process.
 """
@@ -6,11 +6,9 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -18,6 +16,7 @@ from random import Random
 from tests.integration.cluster.processes import eventually
 from tests.integration.cluster.tasks import log_tasks
 from tests.support.embedded_host import create_worker
+from tests.system.powerloss import file_systems
 from tq import Client, Grant, Session
 from tq.bench.processes import Broker, Sandbox, start_all
 from tq.broker.leader.disk_watch import SAFE_WATERMARK_BYTES
@@ -28,11 +27,14 @@ from tq.worker.attempts.log_channel import LOG_DROPPED_EVENT
 MIB = 1 << 20
 
 
+def mount(folder: Path, mib: int) -> None:
+    file_systems.mount(sys.argv[2], folder, mib)
+
+
 def disk(sandbox: Sandbox, mib: int) -> Path:
     """Mount an empty file system of ``mib`` MiB and return its path."""
     folder = sandbox.folder / "disk"
-    folder.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={mib}m", "small", str(folder)], check=True)
+    mount(folder, mib)
     return folder
 
 
@@ -47,9 +49,7 @@ def broker_on(sandbox: Sandbox, mib: int, free_mib: int) -> Broker:
 def fill_up(folder: Path) -> Path:
     """Fill all free space with an unrelated file, and return its path."""
     junk = folder / "junk"
-    with junk.open("wb", buffering=0) as file, suppress(OSError):
-        while True:
-            file.write(bytes(4096))
+    file_systems.fill(junk)
     return junk
 
 
@@ -165,7 +165,7 @@ def others() -> None:
             assert not accepts_task(client)
             restart(broker, kill=True)
             assert sum(1 for _ in client.list_all(state="pending")) == count - 100
-            junk.unlink()
+            file_systems.remove(junk)
             eventually("the broker accepts tasks again", lambda: accepts_task(client), broker)
 
 
@@ -173,8 +173,7 @@ def member() -> None:
     """Another program fills one node's disk. The node still restarts and counts towards the quorum."""
     with Sandbox("tq-small-") as sandbox:
         n1, n2, n3 = nodes = sandbox.brokers(3, {"limits": {"disk_free_min_bytes": 32 * MIB}})
-        n3.data.mkdir(parents=True)
-        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200m", "small", str(n3.data)], check=True)
+        mount(n3.data, 200)
         start_all(nodes)
         with Client([n1.address, n2.address]) as client:
             client.submit_many([TaskSpec("echo", bytes(10_000)) for _ in range(100)])
@@ -187,7 +186,27 @@ def member() -> None:
                 assert session.complete(grant, b"done") == "applied"
             assert client.purge_where(state="completed").finished
             restart(n3, kill=True)
-            junk.unlink()
+            file_systems.remove(junk)
+
+
+def writer() -> None:
+    """Another program keeps filling one node's disk, which may stop that node. It later has every accepted task."""
+    with Sandbox("tq-small-") as sandbox:
+        n1, _, n3 = nodes = sandbox.brokers(3, {"limits": {"disk_free_min_bytes": 32 * MIB}})
+        mount(n3.data, 200)
+        start_all(nodes)
+        with Client([node.address for node in nodes], timeout=60) as client:
+            count = len(client.submit_many([TaskSpec("echo", bytes(10_000)) for _ in range(100)]))
+            with file_systems.keep_filling(n3.data / "junk"):
+                for _ in range(100):
+                    count += accepts(client, [TaskSpec("echo", bytes(400_000))])
+            restart(n3, kill=True)
+            n1.kill()  # Every further commit needs n3.
+            session = client.register_worker(["echo"])
+            for _ in range(count):
+                (grant,) = session.claim(wait=30)
+                assert session.complete(grant, b"done") == "applied"
+            assert sum(1 for _ in client.list_all(state="completed")) == count
 
 
 def straggler() -> None:
@@ -195,8 +214,7 @@ def straggler() -> None:
     with Sandbox("tq-small-") as sandbox:
         nodes = sandbox.brokers(3, {"limits": {"disk_free_min_bytes": 32 * MIB}})
         for node in nodes:
-            node.data.mkdir(parents=True)
-            subprocess.run(["mount", "-t", "tmpfs", "-o", "size=300m", "small", str(node.data)], check=True)
+            mount(node.data, 300)
         start_all(nodes)
         with Client([node.address for node in nodes]) as client:
             client.submit_many([TaskSpec("echo", bytes(MIB)) for _ in range(8)])
@@ -285,7 +303,7 @@ def lock_file() -> None:
         broker.start()
         assert broker.wait(60) == 1, broker.tail()
         assert "lock.mdb" in broker.tail()
-        junk.unlink()
+        file_systems.remove(junk)
         broker.start_ready()
 
 
@@ -297,6 +315,7 @@ SCENARIOS: dict[str, Callable[[], None]] = {
     "others": others,
     "lock_file": lock_file,
     "member": member,
+    "writer": writer,
     "straggler": straggler,
     "results": lambda: results(5 * MIB),
     "stored_logs": lambda: stored_logs("worker"),

@@ -8,6 +8,7 @@ from __future__ import annotations
 import io
 import logging
 import os
+import shutil
 import subprocess
 import sys
 import uuid
@@ -19,9 +20,12 @@ from pathlib import Path
 import psutil
 
 from tests.integration.cluster.embedded.queues import WAIT_S, find_brokers, until
-from tq import App, DiskFull, Retry, current, step
+from tests.system.powerloss.file_systems import fill, keep_filling, mount, remove
+from tq import App, Client, DiskFull, Retry, TqError, current, step
 from tq.client.specs import TaskSpec
-from tq.limits import MIB
+from tq.limits import KIB, MIB
+from tq.system import LOCK_NAME
+from tq.system.queue_directory import SOCKET
 from tq.worker.core import UPDATE_RETRY_EVENT
 
 QUEUE = Path("disk/queue")
@@ -48,20 +52,8 @@ def work(kind: str) -> str:
     return os.urandom(20_000 if kind == "results" else 450).hex()
 
 
-def mount(file_system: str) -> None:
-    """Mount a file system with about 32 MiB of free space."""
-    QUEUE.parent.mkdir()
-    source = ["-t", "tmpfs", "-o", "size=32m", "small"]
-    if file_system == "ext4":
-        subprocess.run(["mkfs.ext4", "-q", "-m0", "-b4096", "image", "40M"], check=True)
-        source = ["-o", "loop", "image"]
-    subprocess.run(["mount", *source, QUEUE.parent], check=True)
-
-
 def fill_disk() -> None:
-    with FILLER.open("ab", buffering=0) as file, suppress(OSError):
-        while True:
-            file.write(bytes(4096))
+    fill(FILLER)
 
 
 def fill_queue(submit: Callable[[], list]) -> int:
@@ -81,6 +73,7 @@ def submit_scattered(size: int, batch: int) -> list:
 
 def kill_on_full_disk(broker: psutil.Process) -> None:
     assert find_brokers(QUEUE.resolve()) == [broker], "the broker has not crashed"
+    broker.suspend()  # Otherwise, the filler could take released space too. Another scenario covers that.
     fill_disk()
     broker.kill()
     until(lambda: broker not in find_brokers(QUEUE.resolve()))
@@ -94,7 +87,7 @@ def check_recovery(accepted: int) -> None:
         for state in ("scheduled", "pending"):
             app.client.cancel_where(state=state)
         assert sum(app.client.purge_where(state=state).done for state in ("cancelled", "completed")) == accepted
-    FILLER.unlink()
+    remove(FILLER)
     with app.embedded(QUEUE):
         assert work.submit("small").result(WAIT_S)
 
@@ -107,6 +100,48 @@ def submissions_fill_the_disk(size: int, batch: int) -> None:
     check_recovery(accepted)
 
 
+def disk_fills_while_stopped() -> None:
+    with app.embedded(QUEUE, concurrency=0):
+        accepted = len(submit_scattered(1_000, 1_000))
+    check_recovery(accepted)
+
+
+def little_space_remains_after_a_kill() -> None:
+    """The reserve is one large extent, as in 0.13.0, of which btrfs frees nothing until all of it is released."""
+    with app.embedded(QUEUE, concurrency=0):
+        accepted = len(submit_scattered(1_000, 1_000))
+        (broker,) = find_brokers(QUEUE.resolve())
+        broker.suspend()
+        shutil.copytree(QUEUE, "killed", ignore=shutil.ignore_patterns(SOCKET))  # The app would restart a dead broker.
+        broker.resume()
+    shutil.rmtree(QUEUE)
+    shutil.copytree("killed", QUEUE)
+    reserved_bytes = (QUEUE / LOCK_NAME).stat().st_size
+    with (QUEUE / LOCK_NAME).open("wb") as lock:
+        subprocess.run(["sync", "--file-system", QUEUE], check=True)
+        os.posix_fallocate(lock.fileno(), 0, reserved_bytes)
+    fill(FILLER, free_bytes=128 * KIB)
+    with app.embedded(QUEUE):
+        assert sum(1 for _ in app.client.list_all()) == accepted
+    check_recovery(accepted)
+
+
+def another_program_keeps_writing() -> None:
+    """The broker may exit, because the program takes whatever the reserve releases. No accepted task is lost."""
+    with app.embedded(QUEUE, concurrency=0):
+        ids = [
+            handle.id for handle in work.submit_many([(kind,) for kind in ("small", "results", "steps", "log")] * 20)
+        ]
+    with app.embedded(QUEUE):
+        with keep_filling(FILLER), suppress(TqError), Client(app.brokers, timeout=5) as client, app.use(client):
+            for _ in range(200):
+                with suppress(DiskFull):
+                    ids.append(work.submit("small").id)
+            for id in ids:
+                work.handle(id).result(5)
+        assert all(work.handle(id).result(WAIT_S) for id in ids)
+
+
 def schedules_fill_the_disk() -> None:
     def add_schedule() -> list:
         return [app.client.set_cron(uuid.uuid4().hex, "0 0 29 2 *", "other", os.urandom(60_000))]
@@ -114,10 +149,15 @@ def schedules_fill_the_disk() -> None:
     with app.embedded(QUEUE, concurrency=0):
         (broker,) = find_brokers(QUEUE.resolve())
         (schedule,) = add_schedule()
+        spares = [FILLER.with_suffix(suffix) for suffix in (".a", ".b")]
+        for spare in spares:
+            spare.write_bytes(bytes(2 * MIB))
+        broker.suspend()
         fill_disk()
-        os.truncate(FILLER, FILLER.stat().st_size - MIB)
+        remove(spares[0])
+        broker.resume()
         accepted = fill_queue(lambda: [app.client.run_cron(schedule.name)])
-        os.truncate(FILLER, FILLER.stat().st_size - MIB)
+        remove(spares[1])
         fill_queue(add_schedule)
         kill_on_full_disk(broker)
     check_recovery(accepted)
@@ -144,7 +184,7 @@ def waiting_results_are_stored_later() -> None:
     fill_disk()
     with app.embedded(QUEUE):
         until(lambda: UPDATE_RETRY_EVENT in log.getvalue())
-        FILLER.unlink()
+        remove(FILLER)
         assert all(handle.result(WAIT_S) for handle in handles)
 
 
@@ -183,6 +223,9 @@ SCENARIOS = {
     **{kind: partial(tasks_fill_the_disk, kind) for kind in ("results", "steps", "log", "retries")},
     "waiting-results": waiting_results_are_stored_later,
     "schedules": schedules_fill_the_disk,
+    "stopped": disk_fills_while_stopped,
+    "killed": little_space_remains_after_a_kill,
+    "writer": another_program_keeps_writing,
     "drain": full_queue_drains,
     "backup": partial(backup_during_writes, fits=True),
     "backup-of-a-full-queue": partial(backup_during_writes, fits=False),
@@ -192,5 +235,5 @@ if __name__ == "__main__":
     name, file_system, directory = sys.argv[1:]
     os.chdir(directory)
     logging.basicConfig(filename="application.log")
-    mount(file_system)
+    mount(file_system, QUEUE.parent, 32)
     SCENARIOS[name]()

@@ -47,7 +47,8 @@ RESULT_BYTES: Final = (1 + PAGE_COPIES) * PAGE_ROUNDING * SMALL_ITEM_BYTES
 RESULTS_BYTES_MAX: Final = 80 * limits.MIB
 SUBMIT_BYTES_MAX: Final = 128 * limits.MIB  # No queue needs more than the fixed watermark.
 STEP_BYTES: Final = 512 * limits.KIB  # The reserve has this much to spare, so that it is not resized for every command.
-LOG_ROOM_BYTES: Final = 128 * limits.KIB  # The free space for the next log entries.
+# The free space for the next log entries. XFS rejects even a small write unless its worst case fits.
+LOG_ROOM_BYTES: Final = 512 * limits.KIB
 SUBMISSIONS: Final = (c.Submit, c.SubmitGroups)
 ADDITIONS: Final = (*DATA_COMMANDS, c.SubmitGroups, c.Signal, c.RunAgain, c.CronSet, c.CronsDeclare, c.CronRun)
 
@@ -134,6 +135,7 @@ class ScaledDiskWatch(DiskWatch):
     def _measure(self, *, may_shrink: bool = False) -> None:
         now_ms, needs, reserved = self._clock.monotonic_ms(), self._compute_needs(), self._reserved_bytes
         self._next_check_ms = now_ms + CHECK_INTERVAL_MS
+        self._update_free_space()
         wanted = min(needs.reserve_bytes + self._pending_cost, RESERVE_BYTES_MAX)
         size = max(0, min(wanted, self._disk.free_bytes() + reserved - self._log_room_bytes))
         if self._reserve is not None and (size > reserved or may_shrink):

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.cluster.embedded.queues import WAIT_S
+from tests.unit.broker.server.listener import free_port
 from tq import App, AsyncClient, Client
 from tq.auth import api_keys
 from tq.broker.doctor import check_node
@@ -310,7 +311,8 @@ def test_root_maintains_a_queue_across_restarts(site):
     for command in ["restore", "private.backup"], ["compact"]:
         done = tq(site, *command, "--brokers", address)
         assert done.returncode == 0, done.stderr
-    (site / "node.toml").write_text(f'[node]\ndata_dir = "{queue}"')
+    ports = "".join(f'{key} = "127.0.0.1:{free_port()}"\n' for key in ("listen", "metrics_listen"))
+    (site / "node.toml").write_text(f'[node]\ndata_dir = "{queue}"\n{ports}')
     assert "intact" in tq(site, "doctor", "--deep", "--config", "node.toml", "--brokers", address).stdout
     with client, serve(site):
         assert client.get(task.id).state == "pending"

@@ -239,6 +239,13 @@ def test_flat_containers_pass_through(hint: Any, value: Any, is_flat: bool) -> N
     assert plain is not value
 
 
+def test_type_that_refers_only_to_itself_is_rejected() -> None:
+    loop: Any = typing.cast("Any", typing.NewType)("Loop", int)
+    loop.__supertype__ = loop  # Like `type Loop = Loop`, which needs Python 3.12.
+    with pytest.raises(ConversionError, match="Loop"):
+        unwrap_hint(loop)
+
+
 def test_qualifiers_are_unwrapped() -> None:
     assert unwrap_hint(typing.Annotated[int, 1]) is int
 

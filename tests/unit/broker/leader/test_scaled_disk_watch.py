@@ -102,7 +102,7 @@ def test_other_programs_cannot_take_the_reserve(node):
     assert (node.watch.is_low, node.disk.free_bytes()) == (True, 0)
     with node.watch.lend_reserve():
         assert MIB // 2 < node.disk.free_bytes() < reserved // 2
-    assert node.disk.free_bytes() < MIB // 4
+    assert node.disk.free_bytes() <= MIB // 2
 
 
 def test_earlier_reserve_stays_until_the_replay_is_committed(node):

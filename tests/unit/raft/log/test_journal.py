@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import errno
+from types import SimpleNamespace
 
 import pytest
 
@@ -9,7 +10,7 @@ from tq import limits
 from tq.errors import DataDamaged, InternalError, StorageFailed
 from tq.raft.log.journal import FIRST_BASE_INDEX, LOW_DISK_SEGMENT_BYTES, Journal
 from tq.raft.log.records import HEADER_BYTES, RECORD_HEADER_BYTES, scan_segment
-from tq.raft.log.segments import PREALLOCATED_BYTES
+from tq.raft.log.segments import PREALLOCATED_BYTES, resync_segment
 from tq.sim.disk import PowerLoss, SimDisk
 from tq.sim.random import SeededRandom
 
@@ -605,6 +606,13 @@ def test_reopen_after_failed_sync_rewrites_tail():
     assert journal.durable_index == 4  # read from the page cache and rewritten
     disk.power_loss(SeededRandom(3))
     assert stored(open_test_journal(disk)) == expected(2, 4)
+
+
+def test_segment_that_shrinks_during_its_rewrite_is_reported():
+    file = SimDisk().open("segment", create=True)
+    segment = SimpleNamespace(path="segment", file=file, end=100, last_index=1, span=lambda _index: (0, 100))
+    with pytest.raises(OSError, match="segment"):
+        resync_segment(segment, 0)
 
 
 def test_disk_failure_during_open_is_reported():
