@@ -8,6 +8,7 @@ import stat
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import accumulate
 from typing import Final, NamedTuple
 
 if sys.platform != "win32":
@@ -40,6 +41,10 @@ class PinnedFile(NamedTuple):
     @property
     def is_socket(self) -> bool:
         return stat.S_ISSOCK(self.status.st_mode)
+
+    @property
+    def is_world_writable(self) -> bool:
+        return bool(self.status.st_mode & stat.S_IWOTH)
 
     @property
     def is_exposed(self) -> bool:
@@ -99,6 +104,17 @@ def find_user_name(user: int) -> str | None:
         with suppress(KeyError):
             return pwd.getpwuid(user).pw_name
     return None
+
+
+def needs_roots_group(real: str) -> bool:
+    """Return whether another user can work in a directory only as a member of group 0, as in some containers."""
+    for path in accumulate(split_path(real), os.path.join):
+        if (status := os.lstat(path)).st_uid:
+            return False  # That user could forge the rest of the path.
+        group_bit, others_bit = (stat.S_IWGRP, stat.S_IWOTH) if path == real else (stat.S_IXGRP, stat.S_IXOTH)
+        if not status.st_gid and status.st_mode & (group_bit | others_bit) == group_bit:
+            return True
+    return False
 
 
 def become_user(user: int, group: int | None) -> None:

@@ -36,7 +36,7 @@ def lock_data_dir(root: str, *, create: bool = True) -> Iterator[RealDisk]:
         os.stat(os.path.join(root, STORE_DIRECTORY))
     except PermissionError as error:
         raise StorageFailed(
-            f'user {os.geteuid()} may not open the data directory "{root}". Check its owner and its parent '
+            f'cannot open the data directory "{root}": {error.strerror}. Check its owner and its parent '
             "directories, or run this command with the broker's user and groups, as with `docker exec -u`"
         ) from error
     except OSError:

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import json
 import os
-import stat
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, NoReturn
 
 import typer
@@ -72,22 +70,12 @@ def _find_other_owner(folder: str) -> _Owner | None:
     if os.geteuid() == 0:
         for name in (".", IDENTITY, USERS_LOCK):  # A volume can belong to root although the broker's files do not.
             with suppress(OSError):  # The command itself creates or reports a missing directory.
-                real = Path(os.path.realpath(folder))
-                if (status := os.lstat(real / name)).st_uid:
+                real = os.path.realpath(folder)
+                if (status := os.lstat(os.path.join(real, name))).st_uid:
                     # `chown USER` leaves root's group on the files, so that alone does not show a membership.
-                    return _Owner(status.st_uid, status.st_gid if status.st_gid or _needs_roots_group(real) else None)
+                    is_member = status.st_gid or portability.needs_roots_group(real)
+                    return _Owner(status.st_uid, status.st_gid if is_member else None)
     return None
-
-
-def _needs_roots_group(real: Path) -> bool:
-    """Return whether the owner can only have used a directory as a member of group 0, as in some containers."""
-    for path in (*reversed(real.parents), real):
-        if (status := path.lstat()).st_uid:
-            return False  # That user could forge the rest of the path.
-        group_bit, others_bit = (stat.S_IWGRP, stat.S_IWOTH) if path == real else (stat.S_IXGRP, stat.S_IXOTH)
-        if not status.st_gid and status.st_mode & (group_bit | others_bit) == group_bit:
-            return True
-    return False
 
 
 def _run_child(owner: _Owner, work: Callable[[], Any], pipe: IO[str]) -> NoReturn:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import os
 import socket
-import stat
 from contextlib import ExitStack, suppress
 from shlex import quote
 from typing import Final, NamedTuple
@@ -63,8 +62,7 @@ class ForeignQueue(NamedTuple):
             if (user := part.status.st_uid) not in (0, self.owner):
                 raise self.reject(f"root does not trust its path, because a third user (ID {user}) owns {part.path}")
             if part.is_shared:
-                is_public = part.status.st_mode & stat.S_IWOTH
-                writers, change = ("every user", "go-w") if is_public else ("its group", "g-w")
+                writers, change = ("every user", "go-w") if part.is_world_writable else ("its group", "g-w")
                 raise self.reject(
                     f"root does not trust its path, because {writers} may write to {part.path}. "
                     f"`chmod {change} {quote(part.path)}` removes that permission"

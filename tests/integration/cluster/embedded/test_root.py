@@ -266,7 +266,7 @@ def test_offline_work_keeps_group_0_only_if_the_owner_needs_it(
 @forks
 def test_directory_that_its_owner_cannot_reach_is_not_reported_as_missing(site, stopped):
     site.chmod(0o700)
-    with pytest.raises(StorageFailed, match=str(OWNER)):
+    with pytest.raises(StorageFailed, match=str(stopped)):
         run_as_owner(str(stopped), lambda: lock_data_dir(str(stopped)).__enter__())
 
 
