@@ -106,7 +106,7 @@ RULES = [
     ),
     Rule("now plain-task", Differs(("now",)), "durable/waits.md#the-current-time"),
     Rule("patched pause:run-new", Differs(("patched",)), "durable/deploying.md#versioning"),
-    Rule("patched branches:threads", Differs(("patched",)), "reference/deploys.md#other-changes"),
+    Rule("patched branches:threads crash*", Differs(("patched",)), "reference/deploys.md#other-changes"),
     Rule(f"outbox {DEDUPLICATED}", Differs(OUTBOX_HANDLE), "reference/outbox.md#delivery"),
     Rule("outbox key:idempotency", Differs(WAIT_RESULT), "reference/outbox.md#delivery"),
     Rule(
