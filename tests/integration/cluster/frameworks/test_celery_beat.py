@@ -91,6 +91,21 @@ def test_deploy_can_replace_every_entry(node, admin, entries):
     assert list_schedules(admin) == entries
 
 
+@pytest.mark.parametrize(
+    ("new_entries", "is_restored"),
+    [
+        ({"x": "a", "y": "b"}, False),
+        ({"x": "b", "y": "a", "added": "c"}, False),
+        ({"x": "a", "y": "other task"}, True),
+        ({"x": "a"}, True),
+    ],
+)
+def test_old_beat_restores_its_entries_unless_all_were_renamed(node, admin, new_entries, is_restored):
+    key, old_entries = admin.create_key("beat", "operator").key, {"first": "a", "second": "b"}
+    tick(start_beat(node, key, old_entries), start_beat(node, key, new_entries))
+    assert list_schedules(admin) == new_entries | (old_entries if is_restored else {})
+
+
 def test_old_beat_does_not_restore_an_entry_during_an_overlapping_deploy(node, admin):
     key = admin.create_key("beat", "operator").key
     tick(*(start_beat(node, key, {name: "a", "shared": "b"}) for name in ("deleted", "added")))
