@@ -1,0 +1,80 @@
+"""A deploy that edits a task's declaration does not change the outcome of a submission."""
+
+from __future__ import annotations
+
+import pytest
+
+from tq import App, Conflict, Priority, Retry, group
+from tq.broker.handlers.conflicts import EXPLAINED_MAX
+from tq.testing import memory_broker
+
+MANY = EXPLAINED_MAX + 5
+FORMS = {
+    "key": lambda task: [task.options(idempotency_key="k").submit(1)],
+    "id": lambda task: [task.options(id="0198c0de-0000-7000-8000-000000000001").submit(1)],
+    "chain": lambda task: [task.task(1).then(task).submit(idempotency_key="k")],
+    "group": lambda task: [group(task.options(idempotency_key=f"k{n}").task(n) for n in range(MANY)).submit()],
+    "submit_many": lambda task: task.options(idempotency_key="k").submit_many([(1,)] * MANY),
+}
+EDITS = {
+    "change": ({"timeout": 30}, {"timeout": 60}),
+    "add": ({}, {"timeout": 0.5, "retry": Retry(8), "result_ttl": 600}),
+    "remove": ({"timeout": 30, "result_ttl": 0}, {}),
+    "retry": ({"retry": Retry(3, backoff_base=0.25, jitter=0.1)}, {"retry": Retry(8)}),
+}
+
+
+def declare(options, **app_options):
+    app = App(**app_options or {"edition": 2027})
+    return app, app.task(name="charge", **options)(lambda order: order)
+
+
+def submit_across_deploy(old, new, first, repeat, *, has_new_workers=False):
+    """Return the IDs of the old app's submission, and those of the new app's repeat."""
+    (old_app, old_task), (new_app, new_task) = declare(old), declare(new)
+    with memory_broker() as broker:
+        broker.use(old_app)
+        broker.use(new_app)
+        broker.worker(new_app if has_new_workers else old_app)
+        broker.advance(1)
+        return [handle.id for handle in first(old_task)], [handle.id for handle in repeat(new_task)]
+
+
+def keyed(order=1, **options):
+    return lambda task: [task.options(idempotency_key="k", **options).submit(order)]
+
+
+@pytest.mark.parametrize("has_new_workers", [False, True])
+@pytest.mark.parametrize("edit", EDITS)
+@pytest.mark.parametrize("form", FORMS)
+def test_repeat_after_an_edited_policy_is_a_duplicate(form, edit, has_new_workers):
+    first, repeated = submit_across_deploy(*EDITS[edit], FORMS[form], FORMS[form], has_new_workers=has_new_workers)
+    assert repeated == first
+
+
+@pytest.mark.parametrize(
+    ("first", "repeat"),
+    [
+        (keyed(), keyed(order=2)),
+        (keyed(timeout=5), keyed(timeout=6)),
+        (keyed(), keyed(timeout=5)),
+        (keyed(), keyed(delay=5)),
+        (keyed(), keyed(priority=Priority.HIGH)),
+        (keyed(), keyed(headers={"tenant": "other"})),
+    ],
+)
+def test_another_request_still_conflicts(first, repeat):
+    with pytest.raises(Conflict):
+        submit_across_deploy(*EDITS["change"], first, repeat)
+
+
+@pytest.mark.parametrize(("option", "value"), [("unique", "report"), ("expires_in", 5), ("deadline", 5)])
+def test_reset_option_stays_reset_when_the_workers_begin_to_publish_it(option, value):
+    (web, task), (worker, _task) = [declare({option: value}, publish_options=each) for each in (False, True)]
+    with memory_broker() as broker:
+        broker.use(web)
+        broker.worker(worker).stop()
+        handles = [task.options(**{option: None}).submit(order) for order in (1, 2)]
+        broker.advance(60)
+        broker.worker(worker)
+        assert [handle.result(timeout=60) for handle in handles] == [1, 2]
