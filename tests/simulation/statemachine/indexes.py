@@ -266,6 +266,8 @@ def check_order(txn: ReadTxn, model: Model) -> None:
     assert uniques == {id for key in named for id in model.holders(key)}, "unique keys"
     stopping = {key[keys.UNIQUE_HOLDER_ID] for key, _ in read_table(txn, Table.KEYS) if key[:2] == b"jx"}
     assert stopping == {id for key in named for id in model.holders(key, cancelling=True)}, "stopping holders"
+    cleaning = {key[keys.UNIQUE_HOLDER_ID] for key, _ in read_table(txn, Table.KEYS) if key[:2] == b"jy"}
+    assert cleaning <= {id for id, task in model.tasks.items() if task.reason == "cleanup"}, "cleaning holders"
     updated = {key[2:] for key, _ in read_table(txn, Table.KEYS) if key[:2] == b"jt"}
     assert updated <= model.tasks.keys(), "start times of purged tasks"
     idempotency_keys = {key: id for key, id in read_table(txn, Table.KEYS) if key[:1] == b"i"}
