@@ -1,7 +1,4 @@
-"""Lets a repeated request use the *policy* of its first submission: ``timeout``, ``retry`` and ``result_ttl``.
-
-A deploy can edit these in a task's declaration without changing what the caller requests.
-"""
+"""Lets a repeated request use the policy (``declared_options.POLICY``) of its first submission."""
 
 from __future__ import annotations
 

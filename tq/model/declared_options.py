@@ -30,6 +30,8 @@ PUBLISHED: Final[dict[str, tuple[str, ...]]] = {
     "rate_key": ("rate_key",),
 }
 """The options that the broker can fill in, each with its fields of ``Spec``."""
+POLICY: Final = {name: PUBLISHED[name][0] for name in ("timeout", "retry", "result_ttl")}
+"""A task's *policy*, with its fields of ``Spec``. A deploy can edit it without changing what the caller requests."""
 WORKER_KEYS: Final = ("concurrency_key", "rate_key")
 """The computed keys that a worker can add. The others are needed before a claim."""
 KEY_MARK: Final = " "
@@ -115,6 +117,10 @@ def outlast_wait(limit_ms: int, wait_ms: int) -> int:
 def without_explicit(spec: Spec) -> Spec:
     """Remove ``tq-explicit``, which does not count when submissions are compared."""
     return spec._replace(headers=tuple([(name, value) for name, value in spec.headers if name != EXPLICIT_HEADER]))
+
+
+def without_policy(spec: Spec) -> Spec:
+    return spec._replace(**{field: getattr(_UNSET, field) for field in POLICY.values()})
 
 
 def pin_queue(raw: bytes, queue: str) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tq import App, Conflict, Priority, Retry, group
+from tq import App, Conflict, NotFound, Priority, Retry, group
 from tq.broker.handlers.conflicts import EXPLAINED_MAX
 from tq.testing import memory_broker
 
@@ -50,6 +50,21 @@ def keyed(order=1, **options):
 def test_repeat_after_an_edited_policy_is_a_duplicate(form, edit, has_new_workers):
     first, repeated = submit_across_deploy(*EDITS[edit], FORMS[form], FORMS[form], has_new_workers=has_new_workers)
     assert repeated == first
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_repeat_of_a_purged_task_compares_only_the_request(edit):
+    (old_app, old_task), (new_app, new_task) = map(declare, EDITS[edit])
+    with memory_broker() as broker:
+        broker.run(old_app)
+        broker.use(new_app)
+        (first,) = keyed()(old_task)
+        broker.advance(36 * 3600)
+        with pytest.raises(NotFound):
+            first.status()
+        assert keyed()(new_task)[0].id == first.id
+        with pytest.raises(Conflict):
+            keyed(order=2)(new_task)
 
 
 @pytest.mark.parametrize(

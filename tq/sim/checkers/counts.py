@@ -191,6 +191,8 @@ def _check_duplicates(id: str, task: TaskHistory) -> Iterator[Violation]:
         # A submission that was sent before the first response arrived may itself have been the first.
         if submit.answer is None or first.end is None or submit.start < first.end:
             continue
+        if submit.content == first.content and submit.policy != first.policy:
+            continue
         expected = "duplicate" if submit.content == first.content else "conflict"
         if submit.answer not in (expected, "not_done"):  # "not_done": another task in the request was rejected.
             yield Violation("duplicate", id, f"a resubmission returned {submit.answer}, expected {expected}")

@@ -94,6 +94,7 @@ class Submit:
     after: Iterable[Iterable[Any]] = ()
     takes: Iterable[str] = ()
     error: str | None = None  # The code of an error that reported that the whole request had no effect
+    policy: str = ""  # The options that ``content`` leaves out, because a repeat may or may not have to match them
 
     @property
     def is_rejected(self) -> bool:

@@ -260,13 +260,13 @@ def test_explicit_builtin_value_overrides_queue_default() -> None:
 
 def test_tombstone_hashes_submitted_spec() -> None:
     d = Driver()
-    set_queue(d, timeout_ms=5)
+    set_queue(d, expires_in_ms=5)
     d.submit(1, queue="mail")
     d.execute(c.Cancel([id_of(1)], 0))
     d.execute(c.Purge(d.new_operation_id(), [id_of(1)]))
-    set_queue(d, timeout_ms=6)
+    set_queue(d, expires_in_ms=6)
     assert d.submit(1, queue="mail")[0][0] == SubmitOutcome.DUPLICATE
-    assert d.submit(1, queue="mail", timeout_ms=5)[0][0] == SubmitOutcome.CONFLICT
+    assert d.submit(1, queue="mail", expires_in_ms=5)[0][0] == SubmitOutcome.CONFLICT
 
 
 def test_queue_defaults_persist_across_states() -> None:
