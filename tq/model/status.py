@@ -58,6 +58,14 @@ class JoiningNode(TypedDict):
     is_untried: NotRequired[bool]  # A member has not finished its first attempt to connect.
 
 
+class LostWorker(TypedDict):
+    """A worker that has recently stopped without a graceful shutdown."""
+
+    name: str
+    heard_ms: int  # The wall time of its last contact.
+    running: int  # The number of tasks that it held.
+
+
 WarningLevel = Literal["urgent", "warning", "note"]
 """How serious a node's warning is. A note can also appear when nothing is wrong."""
 
@@ -187,6 +195,7 @@ class NodeStatus(TypedDict, total=False):
     raft: RaftStats
     listed: list[str]  # The IDs in the node's ``cluster.peers``.
     newcomers: list[JoiningNode] | None
+    lost_workers: list[LostWorker]  # Only between nodes. The leader's list becomes that of the cluster.
     catch_up_targets: dict[str, int]  # The log index that each lagging follower of this leader must reach.
     copies: dict[str, CatchUpProgress]  # Only between nodes. Each value becomes that follower's ``copy``.
 
@@ -217,6 +226,7 @@ class ClusterStatus(TypedDict):
     nodes: list[NodeStatus]
     # The settings that limit how many tasks are kept. Older nodes and clusters that are forming omit some or all.
     retention: NotRequired[dict[str, int]]
+    lost_workers: NotRequired[list[LostWorker]]  # Absent if there are none, and for a restricted API key.
 
 
 class HistogramValues(TypedDict):

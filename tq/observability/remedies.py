@@ -28,6 +28,7 @@ class Remedies(NamedTuple):
     blocked_loop: Remedy
     stuck_tasks: Remedy
     failing_worker: Remedy
+    lost_worker: Remedy
 
 
 SEPARATE_REMEDIES: Final = Remedies(
@@ -41,6 +42,7 @@ SEPARATE_REMEDIES: Final = Remedies(
     ),
     stuck_tasks=Remedy("restart the worker", "tq workers"),
     failing_worker=Remedy("check its log, and stop it if it is broken", "tq workers drain {}"),
+    lost_worker=Remedy("check its log and its machine, and that it has been replaced", "tq workers"),
 )
 EMBEDDED_REMEDIES: Final = Remedies(
     no_worker=Remedy("start or restart the application that runs the tasks"),
@@ -54,4 +56,5 @@ EMBEDDED_REMEDIES: Final = Remedies(
         "`spare_threads` to keep other tasks running"
     ),
     failing_worker=Remedy("check the application's log, and restart the application if that process is broken"),
+    lost_worker=Remedy("check the application's log for a crash"),
 )

@@ -18,6 +18,7 @@ NEED_SEVERAL_NODES = {
 }
 GROUP = {"type": "send", "name": "post", "error": "OSError", "count": 2, "example": "id", "tries": 10, "since": 1.0}
 SCHEDULE = {"name": "nightly", "run": "id", "state": "running", "age": 90.0, "is_repeated": True}
+LOST = {"name": "web-1", "heard_ms": 1_000, "running": 2}
 BY_TYPE = [{"type": "send", "count": 4, "since": 1.0}, {"type": "print", "count": 3, "since": 2.0}]
 
 
@@ -71,6 +72,7 @@ FINDINGS = [
     ("stuck", 2, "reduces", workers({"stuck": 2, "stuck_slots": 1})),
     ("stuck", 2, "all slots available", workers({"stuck": 2, "stuck_slots": 0})),
     ("failing_worker", 20, "restart the application", workers(outcomes(20, 1), outcomes(0, 20))),
+    ("worker_lost", 2, "application's log", {"status": node()["status"] | {"lost_workers": [LOST]}}),
 ]
 
 

@@ -35,6 +35,8 @@ SEARCH_KEYS_MIN: Final = 32
 SEARCH_KEYS_MAX: Final = 1_000
 SEARCH_KEYS_PER_S: Final = 100
 """The pace of the searches for the oldest blocked tasks, shared by all queues."""
+PEAK_MS: Final = 120_000
+"""How long a queue's highest number of running tasks is remembered. It spans several scrapes."""
 CACHE_MS: Final = 1_000
 IMMEDIATE_REFRESH_QUEUES_MAX: Final = 50
 ROWS_PER_CHUNK: Final = 500
@@ -195,7 +197,8 @@ class QueueSummaryCache:
                 pending = count_in_state(counts, "pending")
                 machine, txn = self._applier.machine, self._applier.txn
                 batch_size = partial(machine.batch_size, counts["name"]) if self._batched else None
-                blocked = self._blocked.measure(txn, queue, pending, machine.gates(self._log_time.now_ms()), batch_size)
+                gates = machine.gates(self._log_time.now_ms())
+                blocked = self._blocked.measure(txn, queue, pending, counts["running"], gates, batch_size)
                 if self._batched and (running := counts["running"]) > 1:
                     sessions = [session for session in machine.batch_sessions() if counts["name"] in session.queues]
                     if (calls := count_running_calls(txn, queue, running, sessions)) < running:
@@ -219,6 +222,12 @@ class _Search:
     searched_ms: int
 
 
+@attrs.frozen
+class _Peak:
+    running: int
+    seen_ms: int
+
+
 class BlockedTasks:
     """Measures each queue's blocked tasks.
 
@@ -230,13 +239,23 @@ class BlockedTasks:
     def __init__(self) -> None:
         self.limited_queues: set[int] = set()
         self._searches: dict[int, _Search] = {}
+        self._peaks: dict[int, _Peak] = {}
 
     def measure(
-        self, txn: ReadTxn, queue: int, pending: int, gates: Gates, batch_size: Callable[[int], int] | None
+        self,
+        txn: ReadTxn,
+        queue: int,
+        pending: int,
+        running: int,
+        gates: Gates,
+        batch_size: Callable[[int], int] | None,
     ) -> BlockedView:
         """Return the fields about blocked tasks for a queue's row, which shows ``pending`` tasks."""
         now_ms = gates.now_ms
-        blocked = count_blocked(txn, queue, gates, batch_size) if pending else None
+        peak = self._peaks.get(queue)
+        if peak is None or running >= peak.running or now_ms - peak.seen_ms > PEAK_MS:
+            peak = _Peak(running, now_ms)
+        blocked = count_blocked(txn, queue, gates, batch_size, peak.running) if pending else None
         view: BlockedView = {}
         if batch_size is not None and blocked is not None and blocked.ready_calls < pending - blocked.tasks:
             view["ready_calls"] = blocked.ready_calls
@@ -244,6 +263,7 @@ class BlockedTasks:
             self.forget(queue)
             return view
         self.limited_queues.add(queue)
+        self._peaks[queue] = peak
         if not blocked.tasks:
             return view
         # The row may have been read a few log entries earlier.
@@ -262,3 +282,4 @@ class BlockedTasks:
     def forget(self, queue: int) -> None:
         self.limited_queues.discard(queue)
         self._searches.pop(queue, None)
+        self._peaks.pop(queue, None)

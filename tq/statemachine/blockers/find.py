@@ -10,15 +10,17 @@ from tq.model.task_spec import parse
 from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS, lanes_of, required_features
 from tq.statemachine.batches.gather import gather
 from tq.statemachine.blockers import kinds
+from tq.statemachine.blockers.allowances import Allowances
 from tq.statemachine.blockers.workers import Workers, find_batch_rules
 from tq.statemachine.limits import key_limit_record, key_limits, queue_capacity
 from tq.statemachine.limits.gated_lanes import read_lanes
+from tq.statemachine.limits.key_limit_record import KeyLimit
 from tq.statemachine.queues import queue_settings
 from tq.statemachine.queues.interning import find_name
 from tq.statemachine.queues.queue_settings import QueueSettings
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
-from tq.statemachine.views.limit_views import find_obstacle
+from tq.statemachine.views.limit_views import find_obstacle, read_needed_limits
 from tq.statemachine.workflows import inputs
 from tq.store import keys
 from tq.store.tables import Table
@@ -53,6 +55,35 @@ def find_blockers(txn: ReadTxn, task: Task, now_ms: int, workers: Workers | None
         if filling is not None:
             return [*blockers, filling]
     return [*blockers, wait or _count_ahead(txn, task, lane)]
+
+
+def find_busy_limit(
+    txn: ReadTxn, task: Task, position: kinds.Queued | kinds.BehindSameKey, now_ms: int
+) -> kinds.BusyLimit | None:
+    """Return an open limit of a queued task whose allowance the tasks ahead of it will use up."""
+    settings, allowances = queue_settings.read(txn, task.queue), Allowances(txn, task.queue, now_ms)
+    _queue, lane = inputs.queue_and_lane(txn, task)
+    same_key = 0
+    if task.limits is not None and task.limits.counted_ids:
+        ready_key = keys.READY_PAIR.pack(task.queue, lane) + _position_of(task)
+        start = keys.subqueue(task.limits.subqueue, ready_key[keys.READY_KEY_LANE_AND_PRIORITY])
+        same_key = len(txn.scan(Table.KEYS, start, keys.subqueue(task.limits.subqueue, ready_key), AHEAD_MAX))
+    ahead = max(same_key, (position if isinstance(position, kinds.Queued) else _count_ahead(txn, task, lane)).ahead)
+    if not ahead:
+        return None
+    if settings.concurrency is not None and allowances.of_queue_slots(settings.concurrency) <= ahead:
+        return kinds.QueueSlotsFull(settings.concurrency, allowances.running)
+    if settings.rate is not None and allowances.of_queue_rate(settings.rate) <= ahead:
+        return kinds.QueueRateReached(settings.rate, now_ms)
+    for use, named in read_needed_limits(txn, task, now_ms):
+        if max(1, allowances.of_named(named)) <= (ahead if use.key is None else same_key):
+            return kinds.LimitWait(
+                use.name, use.key, None, named.value, named.running, None, is_paused=False, is_outranked=False
+            )
+    for limit in _read_key_limits(txn, task, settings):
+        if max(1, allowances.of_key(limit)) <= same_key:
+            return _describe_key_limit(txn, task, limit)
+    return None
 
 
 def _find_filling_batch(
@@ -103,34 +134,44 @@ def _find_key_blocker(txn: ReadTxn, task: Task, settings: QueueSettings, now_ms:
     limit_ids = task.limits
     if limit_ids is None:
         return None
-    spec = parse(txn.get(Table.SPECS, task.id) or b"")
     if task.limit_status == key_limits.ORDER_BLOCKED:
+        spec = parse(txn.get(Table.SPECS, task.id) or b"")
         holder = key_limits.find_order_holder(txn, limit_ids.order)
         if holder is None:
             raise AssertionError(f"task {task.id.hex()} is blocked by an order key that no task holds")
         return kinds.OrderKeyHeld(spec.order_key or "", holder, t.state_of(txn.get(Table.TASKS, holder) or b""))
     # Even a task in READY can have a closed limit, which the next claim would discover.
-    for id in (limit_ids.slots, limit_ids.rate):
-        if id == t.NO_LIMIT:
-            continue
-        limit = key_limit_record.read_limit(txn, id, settings)
-        if limit.is_open(now_ms):
-            continue
-        if id == limit_ids.slots:
-            key, _concurrency = spec.concurrency_key or ("", 0)
-            holders = key_limits.list_slot_holders(txn, id, LISTED_HOLDERS_MAX)
-            return kinds.KeySlotsFull(key, limit.effective_concurrency, limit.running, holders)
-        rate = limit.effective_rate
-        if rate is None:
-            raise AssertionError("a rate key blocks tasks but has no rate")
-        key, _rate = spec.rate_key or ("", "")
-        return kinds.KeyRateReached(key, rate, rate.next_start_ms(limit.moment_ns))
+    for limit in _read_key_limits(txn, task, settings):
+        if not limit.is_open(now_ms):
+            return _describe_key_limit(txn, task, limit)
     return None if task.limit_status == key_limits.READY else kinds.BehindSameKey()
+
+
+def _read_key_limits(txn: ReadTxn, task: Task, settings: QueueSettings) -> list[KeyLimit]:
+    ids = () if task.limits is None else (task.limits.slots, task.limits.rate)
+    return [key_limit_record.read_limit(txn, id, settings) for id in ids if id != t.NO_LIMIT]
+
+
+def _describe_key_limit(txn: ReadTxn, task: Task, limit: KeyLimit) -> kinds.KeySlotsFull | kinds.KeyRateReached:
+    spec = parse(txn.get(Table.SPECS, task.id) or b"")
+    if not limit.is_rate:
+        key, _concurrency = spec.concurrency_key or ("", 0)
+        holders = key_limits.list_slot_holders(txn, limit.id, LISTED_HOLDERS_MAX)
+        return kinds.KeySlotsFull(key, limit.effective_concurrency, limit.running, holders)
+    rate = limit.effective_rate
+    if rate is None:
+        raise AssertionError("a rate key blocks tasks but has no rate")
+    key, _rate = spec.rate_key or ("", "")
+    return kinds.KeyRateReached(key, rate, rate.next_start_ms(limit.moment_ns))
+
+
+def _position_of(task: Task) -> bytes:
+    return keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
 
 
 def _count_ahead(txn: ReadTxn, task: Task, own_lane: int) -> kinds.Queued:
     """Count the claimable tasks of the same type that sort before the task, in its own and the ordinary lanes."""
-    position = keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
+    position = _position_of(task)
     lane_keys = [keys.READY_PAIR.pack(task.queue, lane) for lane in sorted({own_lane, *lanes_of(task.type)})]
     ahead = sum([len(txn.scan(Table.READY, lane_key, lane_key + position, AHEAD_MAX + 1)) for lane_key in lane_keys])
     return kinds.Queued(min(ahead, AHEAD_MAX), is_more=ahead > AHEAD_MAX)

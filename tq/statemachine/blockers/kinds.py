@@ -141,4 +141,5 @@ class Queued:
 QueueBlocker = QueuePaused | QueueSlotsFull | QueueRateReached
 WorkerBlocker = NoWorker | WorkersOutdated | WorkersDraining
 KeyBlocker = OrderKeyHeld | KeySlotsFull | KeyRateReached | BehindSameKey
+BusyLimit = QueueSlotsFull | QueueRateReached | KeySlotsFull | KeyRateReached | LimitWait
 Blocker = QueueBlocker | WorkerBlocker | KeyBlocker | LimitWait | BatchFilling | Queued

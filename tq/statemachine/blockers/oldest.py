@@ -21,7 +21,7 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-_HEADS_AT_NAMED_LIMITS: Final = keys.limit_head(bytes([NAMED_MARK]))
+HEADS_AT_NAMED_LIMITS: Final = keys.limit_head(bytes([NAMED_MARK]))
 
 
 class Waiting(NamedTuple):
@@ -54,7 +54,7 @@ class OldestBlocked:
         """
         ids = [
             *self._next_heads(txn, keys.limit_head(self._queue_prefix), keys_max),
-            *self._next_heads(txn, _HEADS_AT_NAMED_LIMITS, keys_max),
+            *self._next_heads(txn, HEADS_AT_NAMED_LIMITS, keys_max),
             *self._next_in_order(txn, keys_max),
         ]
         headers = txn.get_many(Table.TASKS, ids + self._best_ids)
@@ -70,11 +70,7 @@ class OldestBlocked:
         rows = txn.scan(Table.KEYS, self._cursors.pop(prefix, prefix), keys.prefix_end(prefix), keys_max + 1)
         if len(rows) > keys_max:
             self._cursors[prefix], _value = rows.pop()
-        return [
-            value[keys.HEAD_VALUE_ID]
-            for key, value in rows
-            if not value[keys.HEAD_VALUE_MARK] and key[keys.WAITING_LANE].startswith(self._queue_prefix)
-        ]
+        return [id for _ready_key, id in select_blocked_heads(rows, self._queue_prefix)]
 
     def _next_in_order(self, txn: ReadTxn, keys_max: int) -> list[bytes]:
         """Return the second task of each of the next order keys. The first one holds the key."""
@@ -91,6 +87,15 @@ class OldestBlocked:
         if txn.scan(Table.KEYS, start, stop, 1):
             self._cursors[prefix] = start
         return ids
+
+
+def select_blocked_heads(rows: list[tuple[bytes, bytes]], queue_prefix: bytes) -> list[tuple[bytes, bytes]]:
+    """Return ``(READY key, task ID)`` for each of these heads that belongs to the queue and is not claimable."""
+    return [
+        (key[-keys.READY.size :], value[keys.HEAD_VALUE_ID])
+        for key, value in rows
+        if not value[keys.HEAD_VALUE_MARK] and key[keys.WAITING_LANE].startswith(queue_prefix)
+    ]
 
 
 def _is_blocked(header: bytes) -> bool:

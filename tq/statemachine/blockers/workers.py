@@ -13,6 +13,7 @@ from tq.model.batches import BatchRule
 from tq.model.enums import Feature
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.blockers.kinds import NoWorker, WorkerBlocker, WorkersDraining, WorkersOutdated
+from tq.statemachine.queues.interning import find_name
 from tq.statemachine.table_scan import scan
 from tq.store import keys
 from tq.store.tables import Table
@@ -20,6 +21,7 @@ from tq.store.txn import ReadTxn
 
 LISTED_WORKERS_MAX: Final = 10
 _SEARCHED_ROWS_MAX: Final = 100
+_SAMPLED_ROWS_MAX: Final = 1_000
 
 
 @attrs.frozen
@@ -74,6 +76,14 @@ def find_same_function(txn: ReadTxn, queue: str, type_: str) -> str | None:
                 if name != type_ and name.endswith(f".{function}"):
                     return name
     return None
+
+
+def find_queue_sessions(txn: ReadTxn, queue: int) -> Iterator[bytes]:
+    """Yield the IDs of some sessions that probably serve a queue. Searching the raw bytes avoids decoding them."""
+    name = cbor.dumps(find_name(txn, keys.KIND_QUEUE, queue))
+    for key, raw in txn.scan(Table.SESSIONS, keys.LOWEST, None, _SAMPLED_ROWS_MAX):
+        if not key[keys.SESSION_MARK] and name in raw:
+            yield key
 
 
 def find_batch_rules(txn: ReadTxn, queue: str, type_: str, features: list[Feature]) -> set[BatchRule | None]:

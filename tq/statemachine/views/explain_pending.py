@@ -9,7 +9,7 @@ from tq.model.enums import Feature
 from tq.model.explain_facts import LimitFacts, WireFacts
 from tq.model.named_limits import LimitKind
 from tq.statemachine.blockers import kinds
-from tq.statemachine.blockers.find import find_blockers
+from tq.statemachine.blockers.find import find_blockers, find_busy_limit
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.duration_format import format_duration
 from tq.statemachine.queues.queue_settings import Pause
@@ -34,8 +34,12 @@ def explain_pending(
         facts["has_worker"] = not any(isinstance(blocker, kinds.WorkerBlocker) for blocker in blockers)
     # The most important blocker comes last, so that its facts replace those of the others.
     clauses = [_describe(blocker, now_ms, facts, scope) for blocker in reversed(blockers)]
-    is_only_queued = isinstance(blockers[0], (kinds.Queued, kinds.BehindSameKey))
-    return f"pending: {clauses[-1]}{_describe_open_limits(task, scope) if is_only_queued else ''}"
+    if not isinstance(first := blockers[0], (kinds.Queued, kinds.BehindSameKey)):
+        return f"pending: {clauses[-1]}"
+    if (busy := find_busy_limit(txn, task, first, now_ms)) is None:
+        return f"pending: {clauses[-1]}{_describe_open_limits(task, scope)}"
+    _describe(busy, now_ms, facts, scope)  # Only its facts apply, because the limit is open.
+    return f"pending: {clauses[-1]}; {_name_limit(busy, scope)} is open now, but earlier tasks will use it up"
 
 
 def describe_pause(queue: str, pause: Pause, now_ms: int) -> str:
@@ -66,6 +70,23 @@ def describe_limit_wait(wait: kinds.LimitWait, now_ms: int, facts: WireFacts, sc
     if wait.error and scope.is_unrestricted:  # The call may belong to any queue.
         clauses.append(f"; a call paused it after {wait.error}")
     return "".join(clauses)
+
+
+def _name_limit(limit: kinds.BusyLimit, scope: QueueScope) -> str:
+    match limit:
+        case kinds.QueueSlotsFull(slots):
+            return f"the queue's concurrency limit of {slots:,}"
+        case kinds.QueueRateReached(rate):
+            return f"the queue's rate limit of {rate}"
+        case kinds.KeySlotsFull(key, slots):
+            return f"the concurrency limit of {slots:,} for key {key!r}"
+        case kinds.KeyRateReached(key, rate):
+            return f"the rate limit of {rate} for key {key!r}"
+        case kinds.LimitWait(name, limit_key):
+            if name not in scope:
+                return "a limit that this API key may not see"
+            return f"limit {name!r}" + ("" if limit_key is None else f" with key {limit_key!r}")
+    assert_never(limit)
 
 
 def _describe_open_limits(task: Task, scope: QueueScope) -> str:

@@ -68,6 +68,14 @@ def find_obstacle(txn: ReadTxn, task: Task, now_ms: int) -> Obstacle | None:
     )
 
 
+def read_needed_limits(txn: ReadTxn, task: Task, now_ms: int) -> list[tuple[LimitUse, NamedLimit]]:
+    """Return the state of each named limit that a pending task needs."""
+    if task.named is None:
+        return []
+    gates = Gates(txn, _load_index(txn), now_ms)
+    return [(use, gates.limit(limit_id(use.name, use.key))) for use in task.named.needs]
+
+
 def list_slot_holders(txn: ReadTxn, name: str, key: str | None) -> list[bytes]:
     """Return tasks that hold a slot of a concurrency limit, starting with the one that has held it longest."""
     rows = txn.scan(Table.KEYS, keys.charges(), keys.prefix_end(keys.charges()), _CHARGES_READ_MAX)

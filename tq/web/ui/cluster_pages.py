@@ -159,7 +159,7 @@ async def show_cluster(page: PageRequest) -> Response:
     The template's ``source`` is the cluster name and the responding node, which the page header shows.
     """
     status = cast(ClusterStatus, await page.context.client.cluster_status())
-    problems = list_problems(status, (), ())
+    problems = list_problems(status, (), None)
     return page.render(
         "cluster.html",
         cluster=status,

@@ -1,5 +1,6 @@
 """The number of blocked tasks, the oldest of them, and the cost of finding both."""
 
+import itertools
 import random
 
 import pytest
@@ -8,7 +9,7 @@ from tests.unit.statemachine.blockers.queue_settings import set_queue
 from tests.unit.statemachine.driver import START_MS, CountingTxn, Driver, id_of
 from tests.unit.statemachine.limits.limit_driver import LimitDriver, use
 from tq.statemachine import commands as c
-from tq.statemachine.blockers import counts
+from tq.statemachine.blockers import subqueues
 from tq.statemachine.blockers.counts import count_blocked
 from tq.statemachine.blockers.oldest import OldestBlocked
 
@@ -32,7 +33,7 @@ def oldest(d, search=None, keys_max=10):
 @pytest.mark.parametrize("seed", range(30))
 def test_ready_tasks_are_those_that_unlimited_workers_can_claim(d, seed):
     rng = random.Random(seed)
-    set_queue(d, concurrency=rng.choice([None, None, 12]))
+    set_queue(d, concurrency=rng.choice([None, None, 8]))
     kinds = [{}, {"order_key": "a"}, {"order_key": "b"}, {"concurrency_key": ("c", 5)}, {"concurrency_key": ("d", 1)}]
     for n in range(40):
         d.submit(n, priority=rng.choice([100, 200]), **rng.choice(kinds))
@@ -42,8 +43,8 @@ def test_ready_tasks_are_those_that_unlimited_workers_can_claim(d, seed):
 
 def test_heads_that_an_open_limit_keeps_out_of_ready_are_not_blocked(d):
     for n in range(30):
-        d.submit(n, concurrency_key=("all", 20), rate_key=(f"customer {n}", "1/h"))
-    assert blocked(d) == 10
+        d.submit(n, concurrency_key=("all", 8), rate_key=(f"customer {n}", "1/h"))
+    assert blocked(d) == 22
 
 
 def test_paused_queue_is_blocked(d):
@@ -61,14 +62,16 @@ def test_open_rate_limit_allows_as_many_tasks_as_are_running(d, is_queue_rate):
         assert blocked(d) == 20 - running
         d.now_ms += 1_000
         d.advance(c.Timer.KEY_LIMIT)
+        assert blocked(d) == 20 - running
+        d.now_ms += 500
         assert blocked(d) == 20 - 2 * running
         assert oldest(d).since_ms == START_MS
 
 
 def test_long_subqueue_is_not_counted_to_its_end(d, monkeypatch):
-    monkeypatch.setattr(counts, "SUBQUEUE_ROWS_MAX", 50)
-    d.submit(*range(300), concurrency_key=("k", 1_000))
-    assert blocked(d) == 250
+    monkeypatch.setattr(subqueues, "SUBQUEUE_ROWS_MAX", 50)
+    d.submit(*range(300), concurrency_key=("k", 400))
+    assert blocked(d) == 0
     d.claim(100)
     assert blocked(d) == 100
 
@@ -143,3 +146,41 @@ def test_reads_do_not_grow_with_the_number_of_other_limited_queues():
         return txn.reads
 
     assert reads(50) == reads(2)
+
+
+@pytest.mark.parametrize(
+    ("unused_keys", "unused_length", "closed_length", "lowest", "highest"),
+    [(1, 3_000, 0, 0, 0), (100, 30, 0, 0, 0), (1_200, 3, 0, 0, 0), (1, 3_000, 5, 5, 5), (100, 2, 3_000, 2_950, 3_000)],
+)
+def test_unseen_tasks_are_divided_between_unused_and_closed_keys(
+    unused_keys, unused_length, closed_length, lowest, highest
+):
+    d = LimitDriver(api=("rate", "1000/s"), daily=("quota", "1/d"))
+    numbers = itertools.count()
+
+    def add(count, limit):
+        for start in range(0, count, 500):
+            d.add(itertools.islice(numbers, min(500, count - start)), limit)
+
+    add(closed_length + 1, use("daily", key="closed"))
+    d.start()
+    for key in range(unused_keys):
+        add(unused_length, use("api", key=str(key)))
+    assert lowest <= blocked(d) <= highest
+
+
+@pytest.mark.parametrize(("per_s", "is_unused"), [(4, True), (54, True), (150, False), (190, False)])
+def test_rate_with_a_full_burst_is_unused_only_if_tasks_start_slowly(per_s, is_unused):
+    d = LimitDriver(api=("rate", "200/s"))
+    d.add(range(500), use("api"))
+    for _ in range(per_s):
+        d.start(1)
+        d.now_ms += 1_000 // per_s
+    assert (blocked(d) == 0) is is_unused
+
+
+def test_slots_that_were_recently_in_use_are_not_unused(d):
+    set_queue(d, concurrency=100)
+    d.submit(*range(300))
+    gates = d.machine.gates(d.now_ms)
+    assert [count_blocked(d.txn, 0, gates, peak_running=peak).tasks for peak in (4, 100)] == [0, 200]

@@ -1,0 +1,58 @@
+"""`tq doctor` and the overview report a worker that stopped without a graceful shutdown, but only as a note."""
+
+import json
+
+import anyio
+import pytest
+
+from tests.unit.cli.fake import FakeClient, run
+from tq import App
+from tq.broker.leader.lost_workers import REPORT_MS
+from tq.observability.diagnostics import list_problems
+from tq.testing import memory_broker
+
+app = App()
+
+
+@app.task
+async def work() -> None:
+    await anyio.sleep(10)
+
+
+def find_problems(client):
+    problems = list_problems(client.cluster_status(), client.queues(), client.workers())
+    return [(problem.code, problem.urgency, problem.about, problem.count) for problem in problems]
+
+
+@pytest.mark.parametrize("running", [0, 2])
+@pytest.mark.parametrize("how", ["kill", "stop"])
+def test_only_a_killed_worker_is_reported_and_only_for_a_while(how, running):
+    with memory_broker() as broker:
+        worker = broker.run(app)
+        for _ in range(running):
+            work.submit()
+        broker.advance(1)
+        getattr(worker, how)()
+        broker.run(app)
+        expected = [("worker_lost", "today", worker.name, running)] if how == "kill" else []
+        broker.advance(3)
+        disconnected = [each.name for each in broker.client.workers() if each.more.get("disconnected")]
+        assert (find_problems(broker.client), disconnected) == (expected, [worker.name] * len(expected))
+        broker.advance(120)
+        assert find_problems(broker.client) == expected
+        broker.advance(REPORT_MS / 1000)
+        assert find_problems(broker.client) == []
+
+
+@pytest.mark.parametrize("name", ["worker", "n1"])
+def test_doctor_notes_a_lost_worker_and_succeeds(name):
+    status = {
+        "cluster": {"id": "c1", "name": "tq", "leader": "n1", "term": 3, "answered_by": "n1"},
+        "may_lose": 0,
+        "nodes": [{"id": "n1", "role": "leader", "reachable": True, "lag": 0, "version": "2.0"}],
+        "lost_workers": [{"name": name, "heard_ms": 1_000, "running": 3}],
+    }
+    client = FakeClient(cluster_status=status, queues=[], workers=[], failures=[], crons=[])
+    result = run(client, "doctor", "--output", "json")
+    notes = [row["about"] for row in json.loads(result.stdout)["findings"] if row["state"] == "note"]
+    assert (result.exit_code, notes) == (0, ["worker lost"])
