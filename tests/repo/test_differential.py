@@ -3,13 +3,19 @@
 from tests.simulation.workflows.expressions import chain_of
 from tests.tools.differential.comparison import classify
 from tests.tools.differential.player import play
-from tests.tools.differential.programs import Action, Part, Program, generate
+from tests.tools.differential.programs import ROOT, Action, Interruption, Part, Program, generate
 from tq.statemachine.tasks import start_times
 
 
 def test_runs_of_the_same_code_do_not_differ():
     for program in map(generate, range(3)):
         assert classify(program, play(program), play(program)) == set()
+
+
+def test_interrupted_attempt_starts_no_part():
+    root = Part(ROOT, body=chain_of(Part("a")), way="returns")
+    program = Program(2027, chain_of(root), (), Interruption(has_next_attempt=True, changes_calls=True))
+    assert [event.kind for event in play(program)] == ["effects", "outcome", "part starts"]
 
 
 def test_changed_rule_is_attributed_to_its_action(monkeypatch):

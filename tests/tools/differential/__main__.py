@@ -2,8 +2,8 @@
 
 There is no oracle. Decide from each kind's examples whether it is a correction or a regression.
 
-The programs cancel, retry, resubmit and signal small workflows. Runs are cached in ``build/differential``, and ``make
-differential SEED=7 RUNS=1`` shows one program.
+The programs cancel, retry, resubmit and signal small workflows, and interrupt the attempts that return them. Runs are
+cached in ``build/differential``, and ``make differential SEED=7 RUNS=1`` shows one program.
 """
 
 from __future__ import annotations

@@ -36,6 +36,8 @@ def classify(program: Program, old: list[Event], new: list[Event]) -> set[str]:
     if not changes:
         has_same_details = Counter(event[1:] for event in old) == Counter(event[1:] for event in new)
         changes = {"other timing" if has_same_details else "other values"}
+    if program.interruption is not None:
+        return {f"after an interrupted attempt: {change}" for change in changes}
     verbs = ["submit", *(action.verb for action in program.actions)]
     return {f"after {verbs[min(different).action_count]}: {change}" for change in changes}
 

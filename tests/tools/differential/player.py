@@ -20,19 +20,31 @@ import trio
 from tests.simulation.workflows.expressions import Chain, Group, calls_in, handlers_in
 from tests.tools.differential.comparison import OUTCOME, Event
 from tests.tools.differential.programs import ROOT, Action, Part, Program, generate
-from tq import App, Fatal, Retry, TqError, Unique, WaitTimeout, Workflow, group, step
+from tq import App, Fatal, Middleware, Retry, TqError, Unique, WaitTimeout, Workflow, group, step
 from tq.testing import MemoryBroker, memory_broker
 
 SLOTS = 32  # Tasks never compete for a slot.
 FOREVER_S = 400
 EMBARGO_S = 20.7
 SIGNAL_WAIT_S = 3
+BACKOFF_S = 1.2
 
 
 def play(program: Program) -> list[Event]:
     # A long lease saves the time that heartbeats would take.
     with memory_broker(lease=600, check=False) as broker:
         return _Player(program, broker).play()
+
+
+class _Interrupter(Middleware):
+    """Fails the root's first attempt after it has submitted its workflow."""
+
+    has_interrupted = False
+
+    def after(self, ctx: Any, outcome: Any) -> None:
+        if ctx.type == "returns" and not self.has_interrupted:  # The root is the first such task.
+            self.has_interrupted = True
+            raise ConnectionError("the commit has failed")
 
 
 class _Player:
@@ -45,7 +57,8 @@ class _Player:
         self._handles: dict[str, Any] = {}
         self._running, self._withdrawn = Counter[str](), set[str]()
         self._action_count, self._is_fixed = 0, False
-        self._app = App(edition=program.edition)
+        self._interrupter = _Interrupter()
+        self._app = App(edition=program.edition, worker_middleware=[self._interrupter] if program.interruption else [])
         self._signal = self._app.signal("message", int)
         self._tasks = self._declare_tasks()
 
@@ -121,6 +134,11 @@ class _Player:
         values = {"not_before": self._embargo, "delay": EMBARGO_S, "deadline": 7.3, "timeout": 4.2}
         options = {part.time_option: values[part.time_option]} if part.time_option else {}
         options |= {part.key: part.name} if part.key else {}
+        if (interruption := self._program.interruption) is not None:
+            if part.name == ROOT and interruption.has_next_attempt:
+                options["retry"] = Retry(max_attempts=2, backoff_base=BACKOFF_S, jitter=0)
+            elif interruption.changes_calls and self._interrupter.has_interrupted and not part.key:
+                options["headers"] = {"audience": "changed"}
         task = self._tasks[part.way if part.body else "receives" if part.receives else "works"]
         return task.options(tags=[part.name], **options)
 

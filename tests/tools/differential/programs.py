@@ -17,6 +17,7 @@ from tests.simulation.workflows.expressions import Call, Chain, Group, Step, cha
 Verb = Literal["submit", "cancel", "cancel a part", "duplicate a part", "resubmit", "retry", "send", "send with start"]
 ROOT = "root"
 CALLS_MAX = 5  # A workflow stops growing at this size, but finishes the chains and groups that it has begun.
+INTERRUPTED_SHARE = 0.3  # Of the programs whose root returns its workflow.
 NEXT_VERBS: dict[Verb, dict[Verb, int]] = {
     "submit": {"cancel": 4, "cancel a part": 3, "duplicate a part": 1, "resubmit": 1, "retry": 1},
     "cancel": {"resubmit": 2, "retry": 2, "duplicate a part": 1},
@@ -65,13 +66,27 @@ class Action:
 
 
 @attrs.frozen
+class Interruption:
+    """The failure of the root's first attempt, between the submission of its returned workflow and the report."""
+
+    has_next_attempt: bool
+    changes_calls: bool  # The calls without a key get another header.
+
+    def __str__(self) -> str:
+        outlook = "changes its calls" if self.changes_calls else "repeats its calls"
+        return f"its {'first' if self.has_next_attempt else 'only'} attempt is interrupted, and a later one {outlook}"
+
+
+@attrs.frozen
 class Program:
     edition: int
     workflow: Chain
     actions: tuple[Action, ...]
+    interruption: Interruption | None = None
 
     def __str__(self) -> str:
-        return "; ".join([f"edition {self.edition}: submit {self.workflow}", *map(str, self.actions)])
+        events = filter(None, [self.interruption, *self.actions])
+        return "; ".join([f"edition {self.edition}: submit {self.workflow}", *map(str, events)])
 
 
 def generate(seed: int) -> Program:
@@ -88,7 +103,12 @@ class _Generator:
         if way := self._random.choice([None, None, "returns", "returns", "awaits"]):
             time_option = self._random.choice([None, None, "timeout"])
             workflow = chain_of(Part(ROOT, body=workflow, way=way, time_option=time_option))
-        return Program(self._random.choice([2026, 2027]), workflow, tuple(self._actions()))
+        program = Program(self._random.choice([2026, 2027]), workflow, tuple(self._actions()))
+        if way != "returns" or self._random.random() >= INTERRUPTED_SHARE:
+            return program
+        return attrs.evolve(
+            program, interruption=Interruption(self._random.random() < 0.75, self._random.random() < 0.5)
+        )
 
     def _actions(self) -> Iterator[Action]:
         verb: Verb = "submit"
