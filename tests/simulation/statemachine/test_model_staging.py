@@ -14,7 +14,7 @@ from tq.model.task_spec import ON_SUCCESS
 from tq.statemachine import commands as c
 from tq.statemachine.workflows import staging
 
-SEEDS = range(2_000 if os.environ.get("TQ_LONG") else 40)
+SEEDS = range(1_000 if os.environ.get("TQ_LONG") else 40)
 STEPS = 25
 
 

@@ -101,9 +101,8 @@ def is_abandoned(txn: ReadTxn, task: Task) -> bool:
 
 
 def has_repeated_workflow(txn: ReadTxn, owner: Task) -> bool:
-    """Return whether a plain task has submitted another workflow after one whose tasks were able to start."""
-    returned = records.list_returned(txn, owner)
-    return sum(not each.is_replayed and not is_discarding(txn, each.id) for each in returned) > 1
+    """Return whether a task has submitted another workflow after one whose tasks were able to start."""
+    return sum(not is_discarding(txn, each.id) for each in records.list_returned(txn, owner)) > 1
 
 
 # ---- The list of items ----

@@ -20,9 +20,11 @@ from tests.unit.app.workflows.campaigns import (
     small_batches,
     time_out,
 )
-from tq import Debounce, Finished, Middleware, Retry, Unique, as_completed, current, group
+from tq import Debounce, Finished, Middleware, Retry, Unique, as_completed, current, group, step
 from tq.broker.leader.services.log_dropped_work import DISCARDED_WORKFLOW_EVENT, REPEATED_WORKFLOW_EVENT
+from tq.cli import work_check
 from tq.store.tables import Table
+from tq.web.ui.render import REASONS, summarize_task
 
 __all__ = ["small_batches"]
 
@@ -257,6 +259,16 @@ def test_workflow_with_a_bounded_queue_starts_immediately_and_may_change(bounded
         assert explain(rig, handle.id)["has_repeated_workflow"]
 
 
+def test_repeat_of_a_plain_task_with_a_step_history_is_reported():
+    def shape(send, users):
+        step(lambda: None, name="prepare")()
+        return SHAPES["group"](send, users)
+
+    with interrupted(shape, audiences=(USERS, OTHERS), edition=2026) as rig:
+        assert (rig.handle.result(), sorted(rig.sent)) == (OTHERS, USERS + OTHERS)
+        assert explain(rig, rig.handle.id)["has_repeated_workflow"]
+
+
 def test_middleware_that_calls_the_function_twice_starts_both_workflows():
     class Twice(Middleware):
         def around(self, ctx, call_next):
@@ -279,6 +291,14 @@ def test_staged_tasks_are_shown_as_waiting_for_their_owner():
         assert (facts["state"], facts["reason"], facts["staged_by"]) == ("waiting", "staged", rig.handle.id)
         assert explain(rig, rig.handle.id)["staged_tasks"] == len(USERS)
         assert (queue.waiting, queue.pending_total, queue.blocked) == (len(USERS), 0, 0)
+
+
+def test_doctor_and_the_web_ui_describe_staged_and_discarded_tasks():
+    with interrupted(first_has_id, audiences=(USERS, OTHERS)) as rig:
+        assert summarize_task(rig.broker.client.get(ID)) == REASONS["staged"]
+        rig.handle.result()
+        (note,) = rig.broker.client._declarations().notes
+        assert (note["kind"], rig.handle.id in work_check.describe(note)) == ("discarded_workflow", True)
 
 
 def test_every_discarded_workflow_is_logged():
