@@ -17,7 +17,16 @@ from tq.statemachine.log_formats import STAGING_FORMAT
 from tq.statemachine.tasks import retention, unique_ttl
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Event, Task
-from tq.statemachine.tasks.transitions import PARENT_ENDED, load, must_load, notify_children, read_spec, save, to_final
+from tq.statemachine.tasks.transitions import (
+    PARENT_ENDED,
+    emit,
+    load,
+    must_load,
+    notify_children,
+    read_spec,
+    save,
+    to_final,
+)
 from tq.statemachine.workflows import dependencies, dependency_edges, group, inputs, records, staging
 from tq.statemachine.workflows.group_record import Group
 from tq.statemachine.workflows.staging import Staged
@@ -68,7 +77,7 @@ def _still_discarding_error(batch: WorkflowBatch) -> RateLimited:
 @contextmanager
 def stage_request(ctx: ApplyContext, command: SubmitParts, batch: WorkflowBatch) -> Iterator[None]:
     """Stage the tasks that the block creates, if they belong to a workflow that has not been activated."""
-    # A task with a step history returns the same workflow in every attempt.
+    # A step history records the submission, so a replay would not submit a discarded workflow again.
     if ctx.state_format < STAGING_FORMAT or batch.owner is None or command.parent is not None:
         yield
         return
@@ -82,13 +91,18 @@ def stage_request(ctx: ApplyContext, command: SubmitParts, batch: WorkflowBatch)
     # While an activation is in progress, new tasks join its list, so that they cannot overtake earlier ones.
     if staged is not None or staging.read_oldest_items(txn, batch.workflow) is not None:
         ctx.staging_workflow = batch.workflow
+    first_run = len(ctx.events.runs)
     yield
-    ids, ctx.staging_workflow, ctx.staged_ids = ctx.staged_ids, b"", []
-    staging.add_items(ctx, batch.workflow, ids)
+    items, ctx.staging_workflow, ctx.staged_items = ctx.staged_items, b"", []
+    staging.add_items(ctx, batch.workflow, [item.id for item in items])
+    tasks = [item for item in items if isinstance(item, Task)]
+    for task in tasks:  # Between the CREATED events, these could not be merged.
+        if task.reason == Reason.STAGED and not task.flags & t.HAS_PARENTS:
+            emit(ctx, EventKind.WAITING, task, 0)
+    ctx.events.merge_runs(first_run)
     # A first request that was rejected has left no record.
     if staged is not None and records.read(txn, batch.workflow) and not staging.is_discarding(txn, batch.workflow):
-        task_count = staged.task_count + sum(id not in ctx.groups for id in ids)
-        staging.write(txn, owner, Staged(batch.workflow, fence, task_count))
+        staging.write(txn, owner, Staged(batch.workflow, fence, staged.task_count + len(tasks)))
 
 
 def _uses_bounded_queue(ctx: ApplyContext, command: SubmitParts) -> bool:
@@ -114,13 +128,14 @@ def activate_slice(ctx: ApplyContext, work: list[Any]) -> int:
     if (row := staging.read_oldest_items(ctx.txn, workflow_id)) is None:
         return 1
     key, raw = row
-    ids, done_count = staging.unpack_items(raw), 0
+    ids, done_count, first_run = staging.unpack_items(raw), 0, len(ctx.events.runs)
     for id in ids:
         if ctx.is_read_budget_spent:
             break
         if (task := load(ctx, id)) is not None and task.reason == Reason.STAGED:
             dependencies.activate(ctx, task)
         done_count += 1
+    ctx.events.merge_runs(first_run)
     staging.write_items(ctx.txn, key, ids[done_count:])
     group.queue_work(ctx, work)
     return len(ids)
