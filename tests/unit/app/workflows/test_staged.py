@@ -212,6 +212,7 @@ def test_middleware_can_wait_for_a_part(wait, target):
 
 
 NEEDS = {
+    "stream": lambda rig: list(rig.send.handle(ID).stream()),
     "duplicate": lambda rig: rig.send.options(id=ID).submit(0),
     "dependent": lambda rig: rig.send.options(depends_on=[ID]).submit(99),
     "update": lambda rig: rig.broker.client.update(ID, priority=200),
