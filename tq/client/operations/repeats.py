@@ -3,17 +3,21 @@
 The client reads the existing task, and submits again with that task's volatile headers. The brokers thus still compare
 everything else, so another tenant's task stays a conflict. Brokers ignore trace headers themselves, but not before
 their cluster uses TRACE_HEADERS_FORMAT, so those count as volatile too.
+
+An outbox resolves a difference in the policy (``declared_options.POLICY``) in the same way.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from typing import Any
 
 from tq.client.effects import Operation
 from tq.client.models import Submitted
 from tq.client.operations.base import BaseOperations
 from tq.errors import NotFound, PermissionDenied
-from tq.model.task_spec import Spec, encode_with, options_of, parse_each
+from tq.model.declared_options import POLICY
+from tq.model.task_spec import Spec, encode_with, options_of, parse, parse_each
 from tq.model.trace_headers import as_repeat_of, spec_without_trace
 from tq.protocol import messages as m
 from tq.util.seconds import Seconds
@@ -45,8 +49,38 @@ def resolve_repeats(
             headers = in_batch[spec.idempotency_key or spec.id]
         if (repeat := as_repeat_of(spec, headers, volatile)) != spec:
             repeats[position] = encode_with(repeat, options_of(raws[position]))
-    if not repeats:
-        return outcomes
+    return (yield from _resend(raws, outcomes, repeats, send)) if repeats else outcomes
+
+
+def adopt_earlier_policies(raws: list[bytes], outcomes: list[Submitted], send: Send) -> Operation[list[Submitted]]:
+    """Return the ``outcomes`` of deferred tasks, after repeating each conflict with the existing task's policy.
+
+    The sender has no declarations, so it cannot tell whether a deploy or the caller has changed the policy.
+    """
+    repeats: dict[int, bytes] = {}
+    while True:  # The brokers report the policy for only the first conflicts of a request. Each round adds a repeat.
+        edited = {
+            position: _with_policy(raw, item.error.detail["earlier"])
+            for position, (raw, item) in enumerate(zip(raws, outcomes, strict=False))
+            if item.error is not None and "earlier" in item.error.detail and position not in repeats
+        }
+        if not edited:
+            return outcomes
+        repeats |= edited
+        outcomes = yield from _resend(raws, outcomes, repeats, send)
+
+
+def _with_policy(raw: bytes, policy: Mapping[str, Any]) -> bytes:
+    fields: dict[str, Any] = {
+        POLICY[name]: tuple(value) if name == "retry" else value for name, value in policy.items()
+    }
+    return encode_with(parse(raw)._replace(**fields), options_of(raw))
+
+
+def _resend(
+    raws: list[bytes], outcomes: list[Submitted], repeats: Mapping[int, bytes], send: Send
+) -> Operation[list[Submitted]]:
+    """Send ``repeats`` in place of the tasks at their positions, and return the updated outcomes."""
     # The other tasks that were not created are sent too, because dependencies can refer to their IDs.
     positions = [position for position, raw in enumerate(raws) if raw and outcomes[position].outcome != "created"]
     items = yield from send([repeats.get(position, raws[position]) for position in positions])
