@@ -184,3 +184,17 @@ def test_an_undo_that_on_commit_ignores_is_reported(caplog):
         broker.run(app)
         trip.submit().result()
     assert "ignores the `undo` of task middleware.book" in caplog.text
+
+
+@pytest.mark.parametrize("middleware", [[], [RequestId()]], ids=["plain", "volatile header"])
+@pytest.mark.parametrize("route", ["on_commit", "submit_on_commit"])
+def test_repeat_after_an_edited_policy_is_a_duplicate(route, middleware, caplog):
+    earlier_app = App()
+    earlier_report = earlier_app.durable_task(name=report.name, timeout=30)(lambda: None)
+    with site(*middleware, edition=2027) as broker:
+        with earlier_app.use(broker.new_client(middleware=middleware)):
+            earlier_report.options(idempotency_key="k").submit()
+        with transaction.atomic():
+            ROUTES[route](idempotency_key="k")
+        assert len(broker.client.list().tasks) == 1
+    assert [record.getMessage() for record in caplog.records if record.levelname == "ERROR"] == []

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.unit.app.client_middleware import RequestId
-from tests.unit.app.test_edited_declarations import EDITS, FORMS, declare
+from tests.unit.app.edited_declarations import EDITS, FORMS, declare
 from tests.unit.contrib.outbox.fixtures import broker, connection, rows, url
 from tq.contrib.outbox import Relay, outbox
 
