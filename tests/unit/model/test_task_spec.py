@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import struct
 from itertools import pairwise
@@ -323,6 +324,14 @@ def test_batch_parsing_agrees_with_parse(raws: list[bytes]) -> None:
     assert [parse_outcome(raw) for raw in raws] == [
         (type(actual), actual.message) if isinstance(actual, TqError) else actual for actual in parse_each(raws)
     ]
+
+
+def test_batch_parsing_keeps_the_fields_of_each_task() -> None:
+    kinds: list[dict[str, Any]] = [{}, {"queue": "q"}, {"priority": 1}, {"content_type": JSON}, {"timeout_ms": 60_000}]
+    cases = itertools.product([0, 23, 24, 256, 70_000], ["t", "u" * 30], kinds)
+    specs = [Spec(bytes([at]) * 16, name, bytes([at]) * size, **kind) for at, (size, name, kind) in enumerate(cases)]
+    raws = list(map(encode, specs))
+    assert parse_each(raws) == list(map(parse, raws))
 
 
 def parse_outcome(raw: bytes) -> Any:

@@ -250,6 +250,11 @@ def test_invalid_reply_gets_no_response() -> None:
         bad(m.SubmitReply(1, 1, []), items=[[5, None, None, ["INVALID"]]]),
         bad(m.ClaimReply(1, 1, []), grants=[[b"", 1, 0, 1, 30_000, None]]),
         bad(m.ClaimReply(1, 1, []), grants=[[b"", 1, 0, None, 30_000, None, None]]),
+        *(
+            bad(m.ClaimReply(1, 1, []), grants=[[b"", *[1] * index, number, *[1] * (4 - index), None]])
+            for index in range(5)
+            for number in (-1, 1 << 63, True)
+        ),
         bad(m.ErrorReply(1, ERROR), error=["INVALID", "m", False, None, None, "caller", []]),
         bad(m.ErrorReply(1, ERROR), error=["INVALID", "m", False, None, None, "caller", {"a": NAN}]),
         bad(m.ErrorReply(1, ERROR), rid=-1),
