@@ -49,7 +49,7 @@ async def count_tokens(text: str) -> int:
         (lambda _, rate: rate.cost(-1), ["cost", "-1"]),
         (lambda _, rate: rate.cost(float("nan")), ["cost"]),
         (lambda _, rate: rate.per("\ud800"), ["per", "UTF-8"]),
-        (lambda _, rate: rate.per(7), ["per", "`str()`"]),
+        (lambda _, rate: rate.per(7.5), ["per", "`str()`"]),
         (lambda app, rate: app.task(limits=rate)(work), ["work", "`limits=[requests]`"]),
         (lambda app, _: app.task(limits=["api"])(work), ["`app.limit()`"]),
         (lambda app, rate: app.task(limits=[rate, rate.cost(2)])(work), ["api more than once"]),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pickle
-import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -185,7 +184,7 @@ def test_promise_can_be_completed_while_its_task_runs() -> None:
 
 
 def test_key_that_is_not_a_string_is_named_in_the_error() -> None:
-    key: Any = uuid.uuid4()
+    key: Any = 1.5
     for call in (lambda: allowed.task(key=key), lambda: allowed.handle(key=key), lambda: allowed.complete(key, True)):
         with pytest.raises(InvalidRequest) as raised:
             call()

@@ -21,7 +21,7 @@ INVALID_OPTIONS: list[tuple[dict[str, Any], str]] = [
     ({"retry": Retry(max_attempts=0)}, "retry.max_attempts"),
     ({"retry": Retry(jitter=3)}, "retry.jitter"),
     ({"retry": Retry(factor=0.5)}, "retry.factor"),
-    ({"unique": 5}, "unique"),
+    ({"unique": 5.0}, "unique"),
     ({"promise": 1}, "promise"),
     ({"concurrency": 5}, "concurrency"),
     ({"concurrency_key": "k", "concurrency": 0}, "concurrency"),

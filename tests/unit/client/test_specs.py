@@ -127,7 +127,7 @@ def test_cases_cover_every_field() -> None:
         ({"headers": {"a": 1}}, "headers"),
         ({"unique": Unique("k", during="always")}, "unique.during"),  # type: ignore[arg-type]
         ({"retry": Retry(max_attempts=2.5)}, "retry.max_attempts"),  # type: ignore[arg-type]
-        ({"idempotency_key": 5}, "idempotency_key"),
+        ({"idempotency_key": 5.0}, "idempotency_key"),
     ],
 )
 def test_unencodable_field_is_rejected_by_name(fields: dict[str, Any], field: str) -> None:

@@ -136,7 +136,7 @@ def test_key_needs_an_atomic_workflow(broker):
     assert len(stored_ids(broker)) == 1000
 
 
-@pytest.mark.parametrize("key", ["", 17, "k" * 600])
+@pytest.mark.parametrize("key", ["", 1.7, "k" * 600])
 def test_invalid_key_is_rejected(broker, key):
     with pytest.raises(InvalidRequest) as raised:
         add.task(1).submit(idempotency_key=key)
