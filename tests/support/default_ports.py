@@ -38,3 +38,15 @@ def _forbid_default_ports(port_report: Path) -> Iterator[None]:
     if attempts := port_report.read_text():
         port_report.write_text("")
         pytest.fail(f"Use a free port or a network namespace instead of tq's default ports:\n{attempts}", pytrace=False)
+
+
+@pytest.fixture
+def substitute_free_ports(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Bind a free port in place of a default one, for tests of commands that only check whether a port is free."""
+    bind = socket.socket.bind
+
+    def bind_substitute(self, address):
+        is_default = isinstance(address, tuple) and address[1] in guard.DEFAULT_PORTS
+        bind(self, (address[0], 0, *address[2:]) if is_default else address)
+
+    monkeypatch.setattr(socket.socket, "bind", bind_substitute)

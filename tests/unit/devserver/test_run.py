@@ -13,6 +13,8 @@ from tq.devserver.brokers import NodeAddresses, PortReservations, choose_address
 from tq.devserver.run import DevOptions
 from tq.errors import ConfigError
 
+pytestmark = pytest.mark.usefixtures("substitute_free_ports")
+
 PLACES = NodeAddresses("127.0.0.1:7379", "127.0.0.1:9091", web="127.0.0.1:8080")
 THREE = [NodeAddresses(f"127.0.0.1:40{n}", f"127.0.0.1:41{n}", f"127.0.0.1:42{n}", f"n{n}") for n in (1, 2, 3)]
 

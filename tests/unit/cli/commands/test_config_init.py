@@ -11,6 +11,8 @@ from tests.unit.cli.commands.config_files import init
 from tests.unit.cli.fake import FakeClient, run
 from tq.config import load
 
+pytestmark = pytest.mark.usefixtures("substitute_free_ports")
+
 HOSTS = ["broker1", "broker2", "broker3"]
 EXAMPLE = Path(__file__).parents[4] / "deploy" / "config" / "three.toml"
 

@@ -16,6 +16,8 @@ from tq import App
 from tq.errors import BrokerUnavailable, Unauthenticated
 from tq.testing import memory_broker
 
+pytestmark = pytest.mark.usefixtures("substitute_free_ports")
+
 NODE = {"id": "n1", "role": "leader", "reachable": True, "lag": 0, "version": "2.0"}
 
 
