@@ -13,6 +13,4 @@ from tests.system.powerloss.file_systems import list_cases, run_scenario
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("name", "file_system"), list_cases([*small_disk.SCENARIOS], in_ci=[]))
 def test_broker_recovers_from_full_disk(tmp_path: Path, name: str, file_system: str) -> None:
-    if (name, file_system) == ("results", "xfs"):
-        pytest.xfail("XFS holds space after the end of a growing file for minutes, so submissions resume late")
     run_scenario(small_disk.__name__, name, file_system, tmp_path)
