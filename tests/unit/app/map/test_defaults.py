@@ -111,6 +111,28 @@ def test_decorator_may_supply_a_default(wrap):
     assert run(functools.wraps(function)(wrap(function))) == ["large"]
 
 
+@pytest.mark.parametrize("is_decorated", [False, True])
+@pytest.mark.parametrize(("outdated", "current"), [("small", "large"), (1, True), (None, 0)])
+def test_outdated_worker_receives_the_current_default(is_decorated, outdated, current):
+    def declare(default):
+        def function(text: str, model: Any = default) -> str:
+            return repr(model)
+
+        app = App(edition=2027)
+        wrapper = functools.wraps(function)(lambda *args, **kwargs: function(*args, **kwargs))
+        return app, app.task(name="task")(wrapper if is_decorated else function)
+
+    (worker_app, _), (app, task) = declare(outdated), declare(current)
+    with inline(worker_app), app.use(worker_app.client):
+        assert task.map(["a"], store="a.db") == [repr(current)]
+
+
+def test_decorator_receives_an_explicit_argument_that_equals_the_default():
+    def function(text: str, model: str = "small", size: int = 1) -> list[str]: ...
+
+    assert run(functools.wraps(function)(lambda **kwargs: sorted(kwargs)), model="small") == [["model", "text"]]
+
+
 @pytest.mark.parametrize("codec", [JsonCodec(), PlainCodec()], ids=["json", "custom"])
 @pytest.mark.parametrize(
     ("name", "default", "is_recorded"),

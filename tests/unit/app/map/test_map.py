@@ -12,9 +12,21 @@ from pathlib import Path
 import pytest
 import trio
 
-from tq import App, Conflict, Fatal, InvalidRequest, InvalidState, RemoteError, TaskFailed, Workflow, sleep, step
+from tq import (
+    App,
+    BrokerUnavailable,
+    Conflict,
+    Fatal,
+    InvalidRequest,
+    InvalidState,
+    RemoteError,
+    TaskFailed,
+    Workflow,
+    sleep,
+    step,
+)
 from tq.app.map import results_file
-from tq.app.map.backlog import Backlog
+from tq.app.map.backlog import HOLD_S, Backlog
 from tq.app.map.results_file import ResultsFile
 from tq.testing import cluster, inline, memory_broker
 
@@ -335,3 +347,26 @@ def test_call_that_an_operator_has_retried_is_not_repeated(has_finished):
         broker.client.retry(id, delay=5)
         broker.advance(10 if has_finished else 0)
         assert (recovering.map(["a"], store="a.db"), query("SELECT task FROM results")) == (["a"], [(id,)])
+
+
+def test_input_gets_a_new_task_if_its_old_one_starts_while_it_is_cancelled(monkeypatch):
+    def crash(*_args):
+        raise BrokerUnavailable("the map cannot clean up")
+
+    def start_and_cancel(_backlog):
+        (id,) = ids = [id for (id,) in query("SELECT task FROM results")]
+        broker.run(app)
+        broker.advance(0.5)
+        broker.client.cancel(id, grace=HOLD_S)
+        assert broker.client.states(ids) == ["running"]
+        patch.undo()
+        yield from ()
+        return ids
+
+    with memory_broker() as broker, app.use(broker.client), monkeypatch.context() as patch:
+        patch.setattr(Backlog, "wait", crash)
+        with pytest.raises(BrokerUnavailable):
+            slow.map(["a"], store="a.db")
+        patch.undo()
+        patch.setattr(Backlog, "cancel_queued", start_and_cancel)
+        assert slow.map(["a"], store="a.db") == ["a"]
