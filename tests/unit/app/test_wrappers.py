@@ -55,6 +55,28 @@ def test_wrapper_receives_a_call_that_it_accepts(decorate):
         assert task.submit(2, 3).result() == task.submit(2, exponent=3).result() == 8
 
 
+def for_method(method):
+    return wraps(method)(lambda self, *args, **kwargs: method(self, *args, **kwargs))
+
+
+def reading_method_keywords(method):
+    return wraps(method)(lambda self, *_args, **kwargs: method(self, kwargs["base"], kwargs["exponent"]))
+
+
+@pytest.mark.parametrize("kind", [lambda method: method, classmethod], ids=["method", "class method"])
+@pytest.mark.parametrize("outer", [for_method, reading_method_keywords, positional])
+@pytest.mark.parametrize("inner", [for_method, forwarding])
+def test_wrappers_of_a_bound_method_receive_a_call_that_they_accept(kind, outer, inner):
+    def method(self, base: int, exponent: int) -> int:
+        return base**exponent
+
+    service = type("Service", (), {"power": kind(outer(inner(method)))})()
+    app = App(edition=2027)
+    task = app.task(name="power")(service.power)
+    with inline(app):
+        assert task.submit(2, 3).result() == 8
+
+
 @pytest.mark.parametrize("decorate", [forwarding, positional, renaming, stacked])
 @pytest.mark.parametrize("bind", [False, True])
 def test_celery_task(decorate, bind):
