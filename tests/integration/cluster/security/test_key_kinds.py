@@ -209,6 +209,16 @@ def test_every_kind_of_key_is_accepted(cluster: Cluster, place: str) -> None:
     assert [kind for kind in kinds if not PLACES[place](cluster, cluster.keys[kind])] == []
 
 
+@pytest.mark.parametrize("user", ["celery", "generated", "ada"])
+def test_celery_url_may_have_a_user_name_before_a_whole_key(cluster: Cluster, user: str) -> None:
+    def url(key: str) -> str:
+        return cluster.url(key, is_split=False).replace("://", f"://{user}", 1)
+
+    assert use_celery(url(cluster.keys["chosen"]))
+    with pytest.raises(Unauthenticated):
+        use_celery(url("ada:another-long-secret"))
+
+
 @pytest.mark.parametrize("place", ["metrics", "HTTP", "HTTP with a cookie", "gRPC", "sign-in form", "--api-key"])
 def test_wrong_chosen_secret_is_rejected(cluster: Cluster, place: str) -> None:
     assert PLACES[place](cluster, cluster.keys["chosen"])
