@@ -16,6 +16,11 @@ from tq.protocol.messages import Nodes
         ("[::1]:80", [("::1", 80)]),
         ("[::1]", [("::1", 7379)]),
         (["a:1", "b:2"], [("a", 1), ("b", 2)]),
+        *(  # These paths resemble an API key or a URL with credentials.
+            (path, [(path, 0)])
+            for kind in ("embedded", "unix")
+            for path in (f"{kind}:/srv/tq_integrations_{'0f' * 16}/queue", f"{kind}:/srv/tq:/ada@example.org")
+        ),
     ],
 )
 def test_valid_addresses_are_parsed(text: str, expected: list[tuple[str, int]]) -> None:
