@@ -16,9 +16,11 @@ import stat
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from tq.portability.users import LINKS_MAX, PinnedFile, pin_file, split_path, walk_path
+
+SHARED_MEMORY: Final = "/dev/shm"
 
 
 class UntrustedLink(OSError):
@@ -97,7 +99,9 @@ def guard_files(directory: str, names: Sequence[str]) -> Iterator[str]:
             return
         import tempfile
 
-        private = opened.enter_context(tempfile.TemporaryDirectory(prefix="tq-"))
+        # A container with a read-only root file system may have no other temporary directory.
+        base = SHARED_MEMORY if os.access(SHARED_MEMORY, os.W_OK) else None
+        private = opened.enter_context(tempfile.TemporaryDirectory(prefix="tq-", dir=base))
         for name, file in zip(names, files, strict=True):
             os.symlink(file, os.path.join(private, name))
         yield private

@@ -244,6 +244,12 @@ def test_two_stores_open_in_another_users_directory(queue, exposed):
         assert f":{(queue / 'first/lock.mdb').stat().st_ino} " in Path("/proc/locks").read_text()
 
 
+def test_store_of_a_group_opens_without_a_temporary_directory(queue, monkeypatch):
+    (queue / "store").chmod(0o770)  # Kubernetes does this for `fsGroup`, often with a read-only root file system.
+    monkeypatch.setattr("tempfile.tempdir", str(queue / "missing"))
+    open_store(queue)
+
+
 def test_making_a_directory_private_does_not_legitimize_a_hard_link(queue, private):
     queue.chmod(0o777)
     (queue / "lock").hardlink_to(private / "file")
