@@ -221,7 +221,8 @@ def straggler() -> None:
             for _ in range(8):
                 client.submit_many([TaskSpec("echo", bytes(MIB)) for _ in range(8)])
             for node in nodes:
-                filler_bytes = shutil.disk_usage(node.data).free - 100 * MIB
+                # On XFS, the space that is set aside for growing files can already leave less.
+                filler_bytes = max(0, shutil.disk_usage(node.data).free - 100 * MIB)
                 (node.data / "other").write_bytes(bytes(filler_bytes))
             leader = client.cluster_status()["cluster"]["leader"]
             slow = next(node for node in nodes if node.name != leader)

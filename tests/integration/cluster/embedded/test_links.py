@@ -245,6 +245,7 @@ def test_two_stores_open_in_another_users_directory(queue, exposed):
 
 
 def test_store_of_a_group_opens_without_a_temporary_directory(queue, monkeypatch):
+    open_store(queue)
     (queue / "store").chmod(0o770)  # Kubernetes does this for `fsGroup`, often with a read-only root file system.
     monkeypatch.setattr("tempfile.tempdir", str(queue / "missing"))
     open_store(queue)
