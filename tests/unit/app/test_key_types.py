@@ -10,6 +10,7 @@ from tq.client.specs import encode
 from tq.testing import memory_broker
 
 Plan = enum.IntEnum("Plan", ["FREE"])
+Tier = enum.Enum("Tier", {"GOLD": "gold"}, type=str)
 ID = "0190c5f2-7b1e-7c3a-9d4e-5f6a7b8c9d0e"
 KEYS = [(7, "7"), (0, "0"), (Plan.FREE, "1"), (UUID(ID), ID)]
 COMPUTED = ["unique", "order_key", "concurrency_key", "rate_key", "fair_key"]
@@ -72,6 +73,23 @@ def test_requests_find_what_the_other_form_has_created(key, text):
         client.set_limit("slots", concurrency=1)
         client.set_limit("slots", concurrency=5, key=key)
         assert [each.key for each in client.limits("slots", key=key)[0].keys] == [text]
+
+
+def test_signals_and_limit_overrides_use_the_value_of_a_string_enum():
+    with memory_broker() as broker, app.use(broker.client):
+        client, held = broker.client, listen.options(unique="gold").submit()
+        assert app.signal(Tier.GOLD, int).name == "gold"
+        sent = [client.signal(Unique(each), each, idempotency_key=each) for each in (Tier.GOLD, "gold")]
+        assert [(each.id, each.is_new) for each in sent] == [(held.id, True), (held.id, False)]
+
+        client.set_limit("slots", concurrency=1)
+        client.set_limit("slots", concurrency=5, key=Tier.GOLD)
+        assert [each.key for each in client.limits("slots", key=Tier.GOLD)[0].keys] == ["gold"]
+
+
+def test_signal_name_is_not_a_key():
+    with pytest.raises(InvalidRequest):
+        app.signal(7, int)
 
 
 def test_worker_computes_the_key_of_a_submission_that_lacks_it():
