@@ -10,22 +10,43 @@ from tq.model.explain_facts import WireFacts
 from tq.statemachine.limits import key_limits
 from tq.statemachine.stored_text import HIDDEN_TASK, VisibilityCheck
 from tq.statemachine.tasks.task import Task, read_task
-from tq.statemachine.workflows import records, staging
+from tq.statemachine.workflows import dependency_edges, group, records, staging
+from tq.statemachine.workflows.deadlocks import VISITS_MAX
 from tq.statemachine.workflows.group_record import Group
+from tq.store import keys
+from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 from tq.util.quantities import pluralize
 
 
 def find_awaited_workflows(txn: ReadTxn, ids: Iterable[bytes]) -> list[bytes]:
-    """Return the staged workflows without whose activation some of these tasks or groups cannot finish."""
+    """Return the staged workflows without whose activation some of these tasks or groups cannot finish.
+
+    The search also follows up to VISITS_MAX members, dependencies and predecessors under an order key.
+    """
     found: dict[bytes, None] = {}
-    for id in ids:
+    visits = list(ids)
+    visits_max = len(visits) + VISITS_MAX
+    for id in visits:
         item = records.read_item(txn, id)
+        if room := visits_max - len(visits):
+            visits += _list_awaited(txn, item, room)
         if isinstance(item, Task) and item.limits is not None and not key_limits.has_order_turn(txn, item):
             holder = key_limits.find_order_holder(txn, item.limits.order)
             found |= dict.fromkeys(_list_staged(txn, None if holder is None else read_task(txn, holder)))
         found |= dict.fromkeys(_list_staged(txn, item))
     return list(found)
+
+
+def _list_awaited(txn: ReadTxn, item: Task | Group | None, count_max: int) -> list[bytes]:
+    if isinstance(item, Group) and item.state is State.RUNNING:
+        return [row.id for row in group.read_members(txn, item.id, b"", count_max)]
+    if isinstance(item, Task) and item.limits is not None and not key_limits.has_order_turn(txn, item):
+        prefix = keys.limit_order(item.limits.order)
+        return [id for _key, id in txn.scan_back(Table.KEYS, prefix, prefix + item.limits.order_position, 1)]
+    if isinstance(item, Task) and item.state is State.WAITING:
+        return [parent for parent, _condition in dependency_edges.unresolved_edges(txn, item)][:count_max]
+    return []
 
 
 def _list_staged(txn: ReadTxn, item: Task | Group | None) -> list[bytes]:

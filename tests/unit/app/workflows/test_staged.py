@@ -211,6 +211,25 @@ def test_middleware_can_wait_for_a_part(wait, target):
         assert rig.plan.submit().result() == USERS
 
 
+@pytest.mark.parametrize("shape", ["small group", "chain", "nested", "task"])
+@pytest.mark.parametrize("has_holder", [False, True])
+def test_middleware_can_wait_for_a_workflow_behind_a_part(shape, has_holder):
+    def action(_delegation):
+        SHAPES[shape](rig.send.options(order_key="all"), OTHERS).submit().result(timeout=3)
+
+    with campaign(CHANGING_SHAPES["order key"], after=0, middleware=[Afterwards(action)], retry=ONCE) as rig:
+
+        @rig.app.task(name="hold", queue="send", order_key="all", retry=Retry(backoff_base=1, jitter=0))
+        def hold() -> None:
+            if current().attempt == 1:
+                raise ConnectionError("the task keeps its order key during the backoff")
+
+        rig.broker.worker(rig.app, queues=["send"])
+        if has_holder:
+            hold.submit()
+        assert rig.plan.submit().result() == USERS
+
+
 NEEDS = {
     "stream": lambda rig: list(rig.send.handle(ID).stream()),
     "duplicate": lambda rig: rig.send.options(id=ID).submit(0),
