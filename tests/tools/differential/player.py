@@ -116,6 +116,8 @@ class _Player:
         self._record(f"{role} starts", name)
         if self._running[name] and part.key:
             self._record("overlaps of one key", name)
+        if part.is_ordered and any(count and self._parts[other].is_ordered for other, count in self._running.items()):
+            self._record("overlaps of the order key", name)
         if part.time_option in ("not_before", "delay") and self._broker.now < self._embargo:
             self._record(f"starts before {part.time_option}", name)
         self._running[name] += 1
@@ -134,6 +136,7 @@ class _Player:
         values = {"not_before": self._embargo, "delay": EMBARGO_S, "deadline": 7.3, "timeout": 4.2}
         options = {part.time_option: values[part.time_option]} if part.time_option else {}
         options |= {part.key: part.name} if part.key else {}
+        options |= {"order_key": "all"} if part.is_ordered else {}
         if (interruption := self._program.interruption) is not None:
             if part.name == ROOT and interruption.has_next_attempt:
                 options["retry"] = Retry(max_attempts=2, backoff_base=BACKOFF_S, jitter=0)

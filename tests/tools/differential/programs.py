@@ -37,6 +37,7 @@ OPTIONS: dict[str, tuple[float, float, list[Any]]] = {
     "receives": (0.12, 0.5, [True]),
     "body": (0.4, 0.5, [True]),
     "handler": (0.15, 0.3, [True]),
+    "is_ordered": (0.3, 0.8, [True]),
 }
 
 
@@ -47,10 +48,12 @@ class Part(Call):
     stop_s: float = 0  # The function needs this long to stop.
     time_option: Literal["not_before", "delay", "deadline", "timeout"] | None = None
     receives: bool = False  # The task is durable, and waits for a signal after its work.
+    is_ordered: bool = False  # All such tasks have the same order key.
 
     def list_traits(self) -> list[Any]:
         stops = self.stop_s and f"stops in {self.stop_s} s"
-        return [stops, self.time_option, self.receives and "receives", *super().list_traits()]
+        ordered = self.is_ordered and "ordered"
+        return [stops, self.time_option, self.receives and "receives", ordered, *super().list_traits()]
 
 
 @attrs.frozen
