@@ -18,7 +18,9 @@ ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build" / "docs"
 LINK = re.compile(r"\]\(([^)#:\s]+)(?:#[^)\s]*)?\)")
 API_PAGES = Path("docs", "reference", "api")
-API_ENTRY = re.compile(r"^- \[`(tq\.[\w.]+)`.*$", re.MULTILINE)
+API_ENTRY = re.compile(r"^## `(tq\.[\w.]+)`$.*?(?=^## |\Z)", re.MULTILINE | re.DOTALL)
+API_HEADING = re.compile(r"^#+ `(tq\.[\w.]+)`$", re.MULTILINE)
+API_ANCHOR = re.compile(r"(?<=\.md#)tq\w+(?=\))")
 CONTENTS_ROW = re.compile(r"\| \[(?P<title>.+?)\]\((?P<path>.+?)\) \| (?P<topics>.+) \|")
 
 
@@ -30,10 +32,28 @@ def site_files() -> set[Path]:
     return {*pages, *(path for path in linked if path.is_file() and path.is_relative_to(ROOT))}
 
 
+def copy_site_files(directory: Path) -> None:
+    for source in site_files():
+        copy = directory / source.relative_to(ROOT)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(source, copy)
+
+
 def expand_api_entries() -> None:
-    """Replace each summary in the copied API pages with the directive that renders its signature and docstring."""
-    for page in (BUILD / "pages" / API_PAGES).glob("*.md"):
-        page.write_text(API_ENTRY.sub(r"::: \1\n", page.read_text("utf-8")), "utf-8")
+    """Replace each entry in the copied API pages with a directive, which also renders attributes and examples.
+
+    The directive's anchors are dotted names, such as ``tq.App`` for ``tqapp``, so the links to them change too.
+    """
+    names: dict[str, str] = {}
+    for page in sorted((BUILD / "pages" / API_PAGES).glob("*.md")):
+        text = page.read_text("utf-8")
+        for name in API_HEADING.findall(text):
+            names.setdefault(name.replace(".", "").lower(), name)
+        page.write_text(API_ENTRY.sub(r"::: \1\n\n", text), "utf-8")
+    for page in (BUILD / "pages").rglob("*.md"):
+        page.write_text(
+            API_ANCHOR.sub(lambda anchor: names.get(anchor[0], anchor[0]), page.read_text("utf-8")), "utf-8"
+        )
 
 
 def write_llms_index(site: Path) -> None:
@@ -45,8 +65,7 @@ def write_llms_index(site: Path) -> None:
             lines += ["", line, ""]
         elif row := CONTENTS_ROW.fullmatch(line):
             lines.append(f"- [{row['title']}](docs/{row['path']}): {row['topics']}")
-    shutil.copytree(BUILD / "pages", site, dirs_exist_ok=True)
-    shutil.copytree(ROOT / API_PAGES, site / API_PAGES, dirs_exist_ok=True)  # The directives mean nothing as Markdown.
+    copy_site_files(site)
     (site / "llms.txt").write_text("\n".join(lines) + "\n", "utf-8")
 
 
@@ -66,10 +85,7 @@ def add_diagram_renderer(site: Path, package: Path) -> None:
 def main(mermaid_package: Path) -> int:
     if BUILD.exists():
         shutil.rmtree(BUILD)
-    for source in site_files():
-        copy = BUILD / "pages" / source.relative_to(ROOT)
-        copy.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(source, copy)
+    copy_site_files(BUILD / "pages")
     expand_api_entries()
     shutil.copy(Path(__file__).with_name("site.css"), BUILD / "pages")
     config = shutil.copy(Path(__file__).with_name("mkdocs.yml"), BUILD)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from tests.tools.docs.api_reference import ENTRY
-
 ROOT = Path(__file__).parents[2]
 FOLDERS = ["tq", "tests", "docs", "cluster", "deploy", ".ci"]
 PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").rglob("*.md")])
@@ -26,7 +24,6 @@ def prose(page: Path) -> str:
 
 
 def anchors(page: Path) -> set[str]:
-    """Return the anchors that repository hosts make for the page's headings, and those of its API entries."""
+    """Return the anchors that repository hosts make for the page's headings."""
     headings = re.findall(r"^#+ +(.+)$", prose(page), re.MULTILINE)
-    entries = set(ENTRY.findall(prose(page)))
-    return entries | {re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-") for heading in headings}
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-") for heading in headings}

@@ -6,17 +6,44 @@ import inspect
 import re
 from pkgutil import resolve_name
 
+import pytest
+
 import tq
-from tests.tools.docs.api_reference import ENTRY, PAGES, update
+from tests.tools.docs.api_reference import ENTRY, GUIDES, PAGES, update, update_tables
 from tq import testing
 from tq.app.options import DECLARATION_OPTIONS, SUBMISSION_OPTIONS, Options, TaskOptions
 
 ENTRIES = [entry for page in PAGES for entry in ENTRY.findall(page.read_text("utf-8"))]
 
 
-def test_summaries_and_links_are_current() -> None:
+def test_entries_are_current() -> None:
     for page in PAGES:
         assert page.read_text("utf-8") == update(page.read_text("utf-8")), "run `make pages`"
+
+
+def test_option_tables_in_guides_are_current() -> None:
+    for page in GUIDES:
+        assert page.read_text("utf-8") == update_tables(page.read_text("utf-8")), "run `make pages`"
+
+
+@pytest.mark.parametrize(
+    ("name", "option"),
+    [
+        ("tq.App", "task_defaults"),
+        ("tq.App", "pause_on"),  # A method's parameter.
+        ("tq.Options", "order_key"),
+        ("tq.TaskOptions", "executor"),
+        ("tq.CronOptions", "overlap"),
+        ("tq.Retry", "backoff_base"),
+        ("tq.step", "undo"),
+    ],
+)
+def test_options_can_be_read_as_markdown(name: str, option: str) -> None:
+    assert f"\n| `{option}` | " in update(f"## `{name}`\n")
+
+
+def test_internal_members_are_hidden() -> None:
+    assert "reset_after_fork" not in update("## `tq.App`\n")
 
 
 def test_every_public_name_has_one_entry() -> None:

@@ -141,6 +141,13 @@ def test_every_page_is_in_the_site_navigation() -> None:
     assert listed == set(PAGES) - decision_records
 
 
+@pytest.mark.parametrize(("anchor", "exists"), [("tqapp", True), ("tq.App", False), ("tq.Task", False)])
+def test_anchors_that_only_the_site_has_are_broken(tmp_path: Path, anchor: str, exists: bool) -> None:
+    page = tmp_path / "page.md"
+    page.write_text(f"## `tq.App`\n\n- `tq.Task`\n\n[link](#{anchor})\n")
+    assert broken_links(page) == ([] if exists else [f"#{anchor}"])
+
+
 def test_broken_links_are_detected(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text(
@@ -179,5 +186,6 @@ def test_targets_run_existing_modules() -> None:
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
 def test_pages_name_existing_targets(page: Path) -> None:
     named = set(re.findall(r"`make ([a-z-]+)", page.read_text(encoding="utf-8")))
-    named |= set(re.findall(r"^\$? ?make ([a-z-]+)", page.read_text(encoding="utf-8"), re.MULTILINE))
+    code = "".join(re.findall(r"^```.*?^```$\n?", page.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL))
+    named |= set(re.findall(r"^\$? ?make ([a-z-]+)", code, re.MULTILINE))  # In prose, a line can start with the verb.
     assert named <= TARGETS
