@@ -7,11 +7,15 @@ a row's last version pays for that, and adjacent rows share the verification.
 Proving that a row is absent is expensive too. Most such lookups are for new IDs, which follow all stored keys, or in
 empty tables. Each table's last key is therefore remembered, and lookups beyond it skip the real transaction.
 
+Commands alternate between writing KEYS and scanning a small part of it, for example for each task with a limit or a
+hook. That table's written keys are therefore kept in order, so that a scan needs no flush.
+
 Durability is unchanged, because the store flushes the changes before it commits.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Iterable
 from typing import Final
 
@@ -22,8 +26,11 @@ from tq.store.txn import Pair, Txn
 
 MERGED_ROWS_MAX: Final = 16
 """A scan merges this many of its table's written rows into its result. It flushes a table that has more."""
+SORTED_ROWS_MAX: Final = 4_096
+"""The same for KEYS. An insertion into the sorted keys takes linear time."""
 
 _UNKNOWN: Final = b"\xff" * (KEY_BYTES_MAX + 1)  # It follows every key.
+_KEYS, _READY = Table.KEYS, Table.READY  # Reading a member from its enum is slow in Python 3.11.
 
 
 class BufferedTxn:
@@ -45,6 +52,7 @@ class BufferedTxn:
         self._written: list[dict[bytes, bytes]] = [{} for _ in Table]
         self._deleted: list[set[bytes]] = [set() for _ in Table]
         self._last_keys = [_UNKNOWN] * len(Table)  # The inner transaction has no higher key.
+        self._sorted_keys: list[bytes] | None = None  # The written keys of KEYS, from its first scan until its flush.
 
     def flush(self) -> None:
         self._flush_at_bytes = self.dirty_bytes + self._capacity_bytes
@@ -52,6 +60,8 @@ class BufferedTxn:
             self._flush_table(table)
 
     def _flush_table(self, table: Table) -> None:
+        if table is _KEYS:
+            self._sorted_keys = None
         if deleted := self._deleted[table]:
             self._find_last_key(table)
             self._inner.delete_many(table, sorted(filter(self._last_keys[table].__ge__, deleted)))
@@ -103,8 +113,9 @@ class BufferedTxn:
 
     def scan(self, table: Table, start: bytes, stop: bytes | None, limit: int, *, reverse: bool = False) -> list[Pair]:
         written, deleted = self._written[table], self._deleted[table]
+        rows_max = SORTED_ROWS_MAX if table is _KEYS else MERGED_ROWS_MAX
         # A claim deletes the rows that it finds, so flushing those would be wasted work.
-        if len(written) > MERGED_ROWS_MAX and not (table is Table.READY and len(written) <= 4 * limit):
+        if len(written) > rows_max and not (table is _READY and len(written) <= 4 * limit):
             self._flush_table(table)
         stored: list[Pair] = []
         if start <= self._last_keys[table]:
@@ -118,8 +129,32 @@ class BufferedTxn:
         if not written or limit <= 0:
             return stored
         end = _UNKNOWN if stop is None else stop
-        new = [row for row in written.items() if start <= row[0] < end]
+        if table is _KEYS:
+            new = self._scan_sorted(start, end, limit, reverse=reverse)
+        else:
+            new = [row for row in written.items() if start <= row[0] < end]
         return sorted(dict(stored + new).items() if stored else new, reverse=reverse)[:limit] if new else stored
+
+    def _scan_sorted(self, start: bytes, stop: bytes, limit: int, *, reverse: bool) -> list[Pair]:
+        """Return the first ``limit`` written rows of KEYS in a range, or the last ones."""
+        written = self._written[_KEYS]
+        if (keys := self._sorted_keys) is None:
+            keys = self._sorted_keys = sorted(written)
+        low = bisect_left(keys, start)
+        if low == len(keys) or keys[low] >= stop:
+            return []
+        high = bisect_left(keys, stop, low)
+        found = keys[max(low, high - limit) : high] if reverse else keys[low : min(high, low + limit)]
+        return [(key, written[key]) for key in found]
+
+    def _add_sorted(self, key: bytes) -> None:
+        """Prepare for a write to KEYS."""
+        if self._sorted_keys is None or key in self._written[_KEYS]:
+            return
+        if len(self._sorted_keys) < SORTED_ROWS_MAX:
+            insort(self._sorted_keys, key)
+        else:
+            self._flush_table(_KEYS)
 
     def scan_back(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
         return self.scan(table, start, stop, limit, reverse=True)
@@ -131,6 +166,8 @@ class BufferedTxn:
     def put(self, table: Table, key: bytes, value: bytes) -> None:
         if not 0 < len(key) <= KEY_BYTES_MAX:
             raise BadKey(table, key)
+        if table is _KEYS:
+            self._add_sorted(key)
         self._written[table][key] = value
         self.dirty_bytes += len(value) + ROW_OVERHEAD_BYTES
         if self.dirty_bytes > self._flush_at_bytes:
@@ -141,6 +178,8 @@ class BufferedTxn:
         for key, value in list(pairs):  # A generator must not see the rows that it has already yielded.
             if not key or len(key) > KEY_BYTES_MAX:
                 raise BadKey(table, key)
+            if table is _KEYS:
+                self._add_sorted(key)
             written[key] = value
             size += len(value) + ROW_OVERHEAD_BYTES
         self.dirty_bytes += size
@@ -151,6 +190,8 @@ class BufferedTxn:
         written, deleted = self._written[table], self._deleted[table]
         if key in written:
             del written[key]
+            if table is _KEYS and self._sorted_keys is not None:
+                del self._sorted_keys[bisect_left(self._sorted_keys, key)]
             deleted.add(key)  # The inner transaction may have an older version.
         elif key in deleted or key > self._last_keys[table] or not self._inner.delete(table, key):
             return False
@@ -163,6 +204,9 @@ class BufferedTxn:
         buffered = written.keys() & keys
         for key in buffered:
             del written[key]
+        if table is _KEYS and self._sorted_keys is not None:
+            for key in buffered:
+                del self._sorted_keys[bisect_left(self._sorted_keys, key)]
         deleted |= buffered
         count = len(buffered)
         if count < len(keys):

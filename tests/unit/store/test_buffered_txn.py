@@ -11,6 +11,7 @@ import pytest
 
 from tq import limits, portability
 from tq.sim.clock import VirtualClock
+from tq.store import buffered_txn
 from tq.store.buffered_txn import BufferedTxn
 from tq.store.lmdb_store import LmdbStore
 from tq.store.memory import MemoryStore
@@ -18,7 +19,7 @@ from tq.store.store import StoreFull
 from tq.store.tables import Table
 from tq.system import RealDisk
 
-TASKS = Table.TASKS
+TASKS, KEYS = Table.TASKS, Table.KEYS
 
 
 class RecordingTxn:
@@ -48,9 +49,12 @@ def choose_call(rng: random.Random, key_count: int) -> tuple[Any, ...]:
     return ("count",) if rng.random() < 0.01 else rng.choice(calls)
 
 
-@pytest.mark.parametrize(("table", "key_count"), [(TASKS, 4), (TASKS, 80), (Table.READY, 80)])
+@pytest.mark.parametrize(("table", "key_count"), [(TASKS, 4), (TASKS, 80), (Table.READY, 80), (KEYS, 4), (KEYS, 80)])
 @pytest.mark.parametrize("capacity_bytes", [0, 500, limits.MIB])
-def test_results_do_not_depend_on_flushes(capacity_bytes: int, table: Table, key_count: int) -> None:
+def test_results_do_not_depend_on_flushes(
+    capacity_bytes: int, table: Table, key_count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(buffered_txn, "SORTED_ROWS_MAX", 30)
     rng, direct, inner = random.Random(1), MemoryStore().txn, MemoryStore().txn
     buffered = BufferedTxn(inner)
     buffered.reset(capacity_bytes)
@@ -72,6 +76,16 @@ def test_new_rows_cost_one_lookup_and_one_write_in_total() -> None:
             buffered.put(TASKS, key, new)
     buffered.flush()
     assert inner.calls == ["get", "scan_back", "put_many"]
+
+
+def test_scans_between_writes_to_keys_cause_no_flush() -> None:
+    inner = RecordingTxn()
+    buffered = BufferedTxn(inner)
+    buffered.reset(limits.MIB)
+    for key in [b"%03d" % number for number in range(100)]:
+        buffered.put(KEYS, key, b"")
+        assert buffered.first(KEYS, key, b"z") == (key, b"")
+    assert "put_many" not in inner.calls
 
 
 def test_full_map_fails_the_write_instead_of_a_later_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
