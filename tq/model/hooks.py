@@ -11,7 +11,7 @@ from uuid import UUID
 from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge
 from tq.model.enums import FINAL_STATE_NAMES, HOOK_HEADER, STATE_NAMES
-from tq.model.task_spec import Spec, parse
+from tq.model.task_spec import Spec, encode, parse
 
 HOOK_STATES: Final = tuple(name for name in STATE_NAMES if name in FINAL_STATE_NAMES)
 """The states that a hook can select."""
@@ -33,6 +33,11 @@ _TEMPLATE_FIELDS: Final = frozenset(
     }
 )
 _EMPTY_SPEC: Final = Spec(bytes(limits.ID_BYTES), "", b"")
+_ID, _PAYLOAD, _CONTENT_TYPE, _HEADERS, _ORDER_KEY = map(
+    Spec._fields.index, ("id", "payload", "content_type", "headers", "order_key")
+)
+_ID_OFFSET: Final = 2  # In an encoded task, the ID follows the array's header and its own.
+_UUID_CHARS: Final = 36
 _parse_template: Final = lru_cache(maxsize=64)(parse)
 
 
@@ -104,15 +109,35 @@ def check_template(template: bytes) -> Spec:
     return spec
 
 
-def build_hook(template: bytes, id: bytes, watched_id: bytes) -> Spec:
-    """Return the hook task for a watched task. All hooks of that task share an order key, so they never overlap."""
-    watched = str(UUID(bytes=watched_id))
-    payload = f'{{"{_ID_FIELD}":"{watched}"}}'.encode()
+def build_hook(template: bytes, id: bytes, watched_id: bytes) -> tuple[Spec, bytes]:
+    """Return the hook task for a watched task, and its encoding."""
+    digits = watched_id.hex()
+    watched = f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
+    encoded = watched.encode().join(_split_encoding(template))
+    return _fill_template(template, id, watched), encoded[:_ID_OFFSET] + id + encoded[_ID_OFFSET + limits.ID_BYTES :]
+
+
+def _fill_template(template: bytes, id: bytes, watched: str) -> Spec:
+    """Complete a template. All hooks of a watched task share an order key, so they never overlap."""
     spec = _parse_template(template)
-    headers = tuple(sorted({**dict(spec.headers), HOOK_HEADER: watched}.items()))
-    return spec._replace(
-        id=id, payload=payload, content_type="application/json", headers=headers, order_key=_ORDER_KEY_PREFIX + watched
-    )
+    fields: list[Any] = list(spec)
+    fields[_ID], fields[_PAYLOAD] = id, f'{{"{_ID_FIELD}":"{watched}"}}'.encode()
+    fields[_CONTENT_TYPE], fields[_ORDER_KEY] = "application/json", _ORDER_KEY_PREFIX + watched
+    fields[_HEADERS] = tuple(sorted({**dict(spec.headers), HOOK_HEADER: watched}.items()))
+    return Spec._make(fields)
+
+
+@lru_cache(maxsize=64)
+def _split_encoding(template: bytes) -> list[bytes]:
+    """Return the parts of an encoded hook around each occurrence of the watched task's ID.
+
+    That ID has a fixed length, so it changes nothing else. Two encodings are compared, because a search for a
+    placeholder could also match the template's own text.
+    """
+    zeros, ones = (encode(_fill_template(template, _EMPTY_SPEC.id, digit * _UUID_CHARS)) for digit in "01")
+    starts = [at for at, (zero, one) in enumerate(zip(zeros, ones, strict=True)) if zero != one][::_UUID_CHARS]
+    ends = [at + _UUID_CHARS for at in starts]
+    return [zeros[end:start] for end, start in zip([0, *ends], [*starts, len(zeros)], strict=True)]
 
 
 def read_watched_id(payload: bytes) -> str:
