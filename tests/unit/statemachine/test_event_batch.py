@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from tq.statemachine.event_batch import EventBatch
+import pytest
+
+from tq.statemachine.event_batch import EventBatch, EventRow
 
 A, B, C = b"a" * 16, b"b" * 16, b"c" * 16
 
@@ -29,6 +31,26 @@ def test_events_keep_insertion_order() -> None:
     assert singly == events
     singly.add(4, A, 5, 6, 0)
     assert singly != events
+
+
+@pytest.mark.parametrize(
+    ("last", "run_count"),
+    [
+        ((1, B, 5, 6, 101, 0), 1),
+        ((2, B, 5, 6, 101, 0), 2),
+        ((1, B, 7, 6, 101, 0), 2),
+        ((1, B, 5, 7, 101, 0), 2),
+        ((1, B, 5, 6, 101, False), 2),
+    ],
+)
+def test_only_similar_events_share_a_run(last: EventRow, run_count: int) -> None:
+    events, first = EventBatch(), (1, A, 5, 6, 100, 0)
+    events.add(*first)
+    events.add(*last)
+    assert (list(events), len(events.runs)) == ([first, last], run_count)
+    events.add_many(3, [C], 5, 6)
+    events.add(*last)
+    assert list(events) == [first, last, (3, C, 5, 6, 0, None), last]
 
 
 def test_events_are_counted_by_kind_and_queue() -> None:
