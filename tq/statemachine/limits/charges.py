@@ -8,19 +8,23 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from tq.model.named_limits import LimitUse
+from tq.model.named_limits import PREPAID_CHARGE, TASK_CHARGE, LimitUse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.limits import key_limits
 from tq.statemachine.limits.definitions import limit_id
-from tq.statemachine.limits.limit_index import Charge, read_charges
+from tq.statemachine.limits.limit_index import Charge, read_charge, read_charges
 from tq.statemachine.limits.named_limit import NamedLimit
+from tq.statemachine.tasks.task import Task
 from tq.store import keys
 from tq.store.tables import Table
 
 
 def load(ctx: ApplyContext, name: str, key: str | None = None) -> NamedLimit:
     """Return the state of a limit or key, to change it."""
-    limit = key_limits.load_named(ctx, limit_id(name, key))
+    id = limit_id(name, key)
+    limit = ctx.key_limits.get(id)
+    if not isinstance(limit, NamedLimit):
+        limit = key_limits.load_named(ctx, id)
     limit.key = key
     return limit
 
@@ -42,8 +46,10 @@ def take(
     The caller must then call ``key_limits.reevaluate_heads`` for the keyed limits, which may have closed.
     """
     charged = []
-    for name, key, cost in uses:
-        limit, whole = load(ctx, name, key), load(ctx, name)
+    for use in uses:
+        name, key, cost = use
+        limit = load(ctx, name, key)
+        whole = limit if key is None else load(ctx, name)
         units = limit.billable(cost)
         limit.take(ctx.time_ms, units)
         if is_prefetched:
@@ -52,7 +58,7 @@ def take(
         limit.last_turn, limit.last_cost = group, units
         whole.add_to_totals(units)
         whole.keyed_running += key is not None
-        charged.append(LimitUse(name, key, units))
+        charged.append(use if units == cost else LimitUse(name, key, units))
     return tuple(charged)
 
 
@@ -76,8 +82,9 @@ def end(ctx: ApplyContext, id: bytes, number: int, charge: Charge, used: Mapping
         return
     now_ms = ctx.time_ms
     for name, key, units in charge.uses:
-        limit, whole = load(ctx, name, key), load(ctx, name)
-        opened_at_ms = limit.opens_at_ms
+        limit = load(ctx, name, key)
+        whole = limit if key is None else load(ctx, name)
+        opened_at_ms = limit.opens_at_ms if limit.head_count else None
         if charge.is_prefetched and units:
             limit.end_prefetch(now_ms, units)
         if used is None or name in used:
@@ -89,11 +96,15 @@ def end(ctx: ApplyContext, id: bytes, number: int, charge: Charge, used: Mapping
                 state.rejections, state.error = 0, ""
         limit.release(now_ms, now_ms - charge.charged_ms)
         whole.keyed_running -= key is not None
-        if limit.opens_at_ms != opened_at_ms:
+        if limit.head_count and limit.opens_at_ms != opened_at_ms:
             key_limits.reevaluate_heads(ctx, limit)
 
 
-def end_lease(ctx: ApplyContext, id: bytes, *, is_refunded: bool = False) -> None:
+def end_lease(ctx: ApplyContext, task: Task, *, is_refunded: bool = False) -> None:
     """End all charges and open requests of a running task. Unless they are refunded, their estimates stand."""
-    for number, charge in read_charges(ctx.txn, id).items():
-        end(ctx, id, number, charge, None if is_refunded else {})
+    numbers: Iterable[int] = (TASK_CHARGE, PREPAID_CHARGE)
+    if task.session in ctx.named_limits.charges_by_session:  # Only the charges of steps need a scan, which is slower.
+        numbers = read_charges(ctx.txn, task.id)
+    for number in numbers:
+        if (charge := read_charge(ctx.txn, task.id, number)) is not None:
+            end(ctx, task.id, number, charge, None if is_refunded else {})

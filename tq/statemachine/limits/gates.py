@@ -80,7 +80,7 @@ class Gates:
         return not self._are_keys_paused(lane)
 
     def _are_keys_paused(self, lane: GatedLane) -> bool:
-        return any(self.limit(id).paused_until_ms > self.now_ms for id in lane.keyed_ids)
+        return bool(lane.keyed_ids) and any(self.limit(id).paused_until_ms > self.now_ms for id in lane.keyed_ids)
 
     def admits(self, limit: NamedLimit, place: Place) -> bool:
         """Return whether one limit allows a start now. Lanes are ranked only while that makes a difference."""

@@ -42,7 +42,9 @@ def admit(ctx: ApplyContext, session: Session, named: NamedLimits) -> bool:
     named.is_prefetched = True
     ids = ctx.prefetched_limits.setdefault(session.id, set())
     for name, key, _cost in named.charged:
-        ids.update((limit_id(name), limit_id(name, key)))
+        ids.add(limit_id(name))
+        if key is not None:
+            ids.add(limit_id(name, key))
     return True
 
 
