@@ -325,7 +325,7 @@ def test_workers_stats_queue_depth_and_cluster_status(run: Any, client: Client, 
 
 def test_config_check_and_show(tmp_path: Path) -> None:
     file = tmp_path / "n1.toml"
-    file.write_text('[node]\nid = "a"\nlisten = "127.0.0.1:7999"\n')
+    file.write_text('[node]\nid = "a"\nlisten = "127.0.0.1:7999"\nmetrics_listen = "127.0.0.1:7998"\n')
     assert tq_within("config", "check", "--config", str(file)).returncode == 0
     settings = json.loads(tq_within("config", "show", "--config", str(file), "-o", "json", TQ_NODE__ID="b").stdout)
     by_key = {row["key"]: (row["value"], row["origin"]) for row in settings}

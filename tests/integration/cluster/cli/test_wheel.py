@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.archives import unpack_all
+from tq.bench.processes import find_free_ports
 from tq.revision import revision
 
 ROOT = Path(__file__).parents[4]
@@ -60,7 +61,7 @@ def test_wheel_records_its_commit_even_when_built_from_an_sdist(wheel: Path, tmp
     assert commit_of(build("wheel", sources, tmp_path / "again")) == commit_of(wheel)
 
 
-def test_installed_wheel_works_without_the_sources(wheel: Path, tmp_path: Path) -> None:
+def test_installed_wheel_works_without_the_sources(wheel: Path, tmp_path: Path, monkeypatch) -> None:
     """The new environment reuses this environment's dependencies, so that nothing is downloaded."""
     run(sys.executable, "-m", "venv", "--without-pip", "env", cwd=tmp_path)
     python = tmp_path / "env" / "bin" / "python"
@@ -71,4 +72,6 @@ def test_installed_wheel_works_without_the_sources(wheel: Path, tmp_path: Path) 
     program = tmp_path / "env" / "bin" / "tq"
     run(program, "config", "init", cwd=tmp_path)
     (file,) = tmp_path.glob("*.toml")
+    for setting, port in zip(("LISTEN", "PEER_LISTEN", "METRICS_LISTEN"), find_free_ports(3), strict=True):
+        monkeypatch.setenv(f"TQ_NODE__{setting}", f"127.0.0.1:{port}")
     assert "is valid" in run(program, "config", "check", "--config", file, cwd=tmp_path)
