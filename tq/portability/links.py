@@ -1,4 +1,4 @@
-"""Keeps root from writing through a link that another user could have placed in a queue or data directory.
+"""Keeps root from writing through a link that another user could have placed.
 
 Root may use a directory that another user can change, such as a project that is mounted into a container. That user can
 replace any name in it, or the directory itself, at any time, so checking it once would not be enough. Instead, every
@@ -52,6 +52,11 @@ def resolve_directory(path: str) -> str:
     names = split_path(_make_absolute(path))
     with ExitStack() as opened:
         return _resolve(pin_file(None, "/", opened), names, opened, iter(range(LINKS_MAX)))[0]
+
+
+def resolve_file(path: str | os.PathLike[str]) -> str:
+    """Return the real path of an output file. For root, ``resolve_directory``'s rule applies. Raises OSError."""
+    return resolve_directory(os.fspath(path)) if _is_root() else os.path.realpath(path)
 
 
 def open_guarded(path: str, flags: int) -> int:

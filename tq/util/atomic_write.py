@@ -32,12 +32,18 @@ def open_replacement(path: str | os.PathLike[str], mode: int = 0o600) -> Iterato
     Raises:
         OSError: The file is unchanged, unless the disk filled up while it was being overwritten in place.
     """
+    real_path = portability.resolve_file(path)
     old_stat = os.stat(path) if os.path.exists(path) else None
     if old_stat is not None and not stat.S_ISREG(old_stat.st_mode):  # A pipe or a terminal.
         with open(path, "wb") as out:
             yield out
         return
-    target = os.path.realpath(path)
+    with portability.guard_entry(real_path) as target, _open_draft(target, old_stat, mode) as draft:
+        yield draft
+
+
+@contextmanager
+def _open_draft(target: str, old_stat: os.stat_result | None, mode: int) -> Iterator[IO[bytes]]:
     draft_path = f"{target}.new"
     try:
         draft = portability.open_private_file(draft_path)
@@ -111,7 +117,7 @@ def _try_rename(draft: IO[bytes], draft_path: str, target: str) -> bool:
 def _overwrite(draft: IO[bytes], target: str) -> None:
     """Copy ``draft`` into ``target``, which is not atomic. Truncate last, so that a reader never finds it empty."""
     draft.seek(0)
-    with open(target, "r+b") as out:
+    with open(target, "r+b", opener=portability.open_guarded) as out:
         shutil.copyfileobj(draft, out)
         out.truncate()
         out.flush()

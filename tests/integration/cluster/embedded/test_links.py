@@ -22,7 +22,7 @@ from tq.store.lmdb_intake import LmdbIntake
 from tq.store.lmdb_store import LmdbStore
 from tq.system import RealClock, RealDisk
 from tq.system.queue_directory import QueueDirectory
-from tq.util.atomic_write import replace_data_file
+from tq.util.atomic_write import replace, replace_data_file
 from tq.worker.embedded.presence import Presence
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="acting as other users needs root")
@@ -287,3 +287,22 @@ def test_no_file_of_a_real_queue_is_written_through_a_link(tmp_path, queue, kind
             run_queue(copy)
         assert read_tree(private) == before, name
         shutil.rmtree(copy)
+
+
+@pytest.mark.parametrize("is_directory_link", [False, True])
+@pytest.mark.parametrize(
+    ("link_owner", "target_owner", "content"),
+    [(USER, 0, b"old"), (USER, USER, b"new"), (0, 0, b"new"), (0, USER, b"new")],
+)
+def test_output_file_follows_a_users_link_only_to_that_users_file(
+    tmp_path, link_owner, target_owner, content, is_directory_link
+):
+    target, link = tmp_path / "real" / "backup", tmp_path / "link"
+    target.parent.mkdir()
+    target.write_bytes(b"old")
+    link.symlink_to(target.parent if is_directory_link else target)
+    for path, owner in ((target.parent, target_owner), (target, target_owner), (link, link_owner)):
+        os.lchown(path, owner, owner)
+    with suppress(portability.UntrustedLink):
+        replace(link / "backup" if is_directory_link else link, b"new")
+    assert (target.read_bytes(), target.stat().st_uid) == (content, target_owner)
