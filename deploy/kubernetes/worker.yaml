@@ -1,6 +1,6 @@
 # The workers for one app.
 # Replace each `image` with your own, and follow docs/operations/kubernetes.md.
-# Generated from deploy/helm/tq by `make manifests` (checksum c423c9399585a419).
+# Generated from deploy/helm/tq by `make manifests` (checksum b7e142623c80753e).
 ---
 apiVersion: apps/v1
 kind: Deployment

@@ -13,6 +13,7 @@ ENCODERS = {
     "client/gate.py _encode": "the gate",
     "app/declarations.py describe_task": "a description for the manifest",
     "app/hooks.py _encode_template": "a hook has no caller",
+    "app/options.py check_task_defaults": "validation only",
     "app/task.py check": "validation only",
     "app/workflows/submit.py _would_exceed_request": "it only measures the size",
     "client/restricted_hooks.py _check_headers": "validation only",

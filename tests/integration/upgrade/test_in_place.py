@@ -7,13 +7,14 @@ import pytest
 
 from tests.integration.cluster.processes import ROOT, eventually
 from tests.integration.upgrade import process_app, released
-from tests.integration.upgrade.versions import SETTINGS, WAIT_S
+from tests.integration.upgrade.versions import SETTINGS, WAIT_S, use_version
 from tq import Client
 
 
 @pytest.mark.parametrize("old", [released.PREVIOUS], ids=lambda release: release.commit, indirect=True)
 def test_worker_serves_a_child_of_another_release(sandbox, old, tmp_path):
     broker = sandbox.broker(SETTINGS)
+    use_version(broker, None)
     broker.start_ready()
     directory = tmp_path / "installed"
     directory.mkdir()

@@ -10,6 +10,7 @@ from tq.testing import memory_broker
 WARNING = "6M means 6m"
 
 
+@pytest.mark.usefixtures("substitute_free_ports")
 @pytest.mark.parametrize("command", ["check", "show"])
 def test_configuration_file(command, tmp_path):
     file = tmp_path / "n1.toml"
