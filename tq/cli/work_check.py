@@ -22,10 +22,6 @@ _TEXTS: Final = {
         "because task {ids[0]} of type {holder_type} held its unique key. All task types share unique keys. "
         "Unless this is intended, give each type's keys a prefix"
     ),
-    "discarded_workflow": (
-        "A workflow that a task of type {name} had returned was discarded {age} ago, because its attempt ended before "
-        "reporting it. None of its staged tasks had started. See `tq explain {ids[0]}`"
-    ),
     "repeated_workflow": (
         "A task of type {name} submitted a new workflow {age} ago, after an earlier one could already start, so calls "
         "may run twice. To prevent this, select the calls in a step of a durable task. See `tq explain {ids[0]}`"

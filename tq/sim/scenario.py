@@ -29,7 +29,6 @@ from tq.sim.checkers.permissions import check_permissions
 from tq.sim.checkers.queues import QueueChecker
 from tq.sim.checkers.replay import LogChecker, check_replay, find_upgrade
 from tq.sim.checkers.schedules import ScheduleChecker
-from tq.sim.checkers.staging import check_staging
 from tq.sim.checkers.steps import find_orphaned_history
 from tq.sim.checkers.values import ValueChecker
 from tq.sim.checkers.violation import InvariantViolation
@@ -49,7 +48,6 @@ from tq.sim.workload.housekeeping import Housekeeper
 from tq.sim.workload.membership import MembershipChanger
 from tq.sim.workload.named_limits import LIMITS, LimitedSubmitter, LimitedWorker
 from tq.sim.workload.named_limits import TYPE as LIMITED_TYPE
-from tq.sim.workload.planner import Planner
 from tq.sim.workload.promises import PromiseCompleter
 from tq.sim.workload.queue_settings import QueueOperator
 from tq.sim.workload.run_again import Rerunner
@@ -155,7 +153,7 @@ class Scenario:
                 *[LimitedWorker(workload, f"n{number}") for number in range(2)],
             ]
         if seed % 3 == 2:  # Its purges leave tombstones that would outlast the retention phase of other seeds.
-            actors += [Housekeeper(workload, "h1"), *([] if workload.is_old_format else [Planner(workload, "p1")])]
+            actors.append(Housekeeper(workload, "h1"))
         return actors
 
     def _watch(self, _host: Host, broker: Broker) -> None:
@@ -272,7 +270,6 @@ class Scenario:
             assert host.broker is not None
             violations = [
                 *check_groups(host.broker.txn),
-                *check_staging(host.broker.txn),
                 *find_leftover_limits(host.broker.txn),
                 *find_orphaned_history(host.broker.txn),
             ]

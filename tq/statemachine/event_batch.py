@@ -8,9 +8,8 @@ took 5% of a broker's time.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import groupby, repeat
-from operator import attrgetter
-from typing import Final, NamedTuple
+from itertools import repeat
+from typing import NamedTuple
 
 EventRow = tuple[int, bytes, int, int, int, object]
 """One event as ``(kind, id, queue number, type number, fence, extra)``. See ``results.ApplyResult``."""
@@ -25,9 +24,6 @@ class EventRun(NamedTuple):
     extra: object
     ids: Sequence[bytes]
     fences: Sequence[int] | None  # None means that every fence is 0.
-
-
-_common_fields: Final = attrgetter("kind", "queue", "type", "extra")
 
 
 class EventBatch:
@@ -68,18 +64,6 @@ class EventBatch:
         fences: list[int] = []
         self.runs.append(EventRun(kind, queue, type_, None, ids, fences))
         return ids, fences
-
-    def merge_runs(self, start: int) -> None:
-        """Join similar consecutive runs from the index ``start`` on. Every reader of the batch has a cost per run."""
-        runs, self.runs[start:] = self.runs[start:], []
-        for fields, similar in groupby(runs, _common_fields):
-            ids: list[bytes] = []
-            fences: list[int] = []
-            for run in similar:
-                ids += run.ids
-                fences += run.fences or [0] * len(run.ids)
-            kind, queue, type_, extra = fields
-            self.runs.append(EventRun(kind, queue, type_, extra, ids, fences))
 
     def __eq__(self, other: object) -> bool:
         """Compare the events, regardless of how they are divided into runs."""

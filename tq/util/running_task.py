@@ -21,16 +21,6 @@ def is_in_durable_function() -> bool:
     return step_log is not None and REPLAYED_STEP_LOG.get() is step_log and CURRENT_STEP.get() is None
 
 
-def is_polling_before_report(id: bytes) -> bool:
-    """Record a read of a task. Return whether an attempt that has returned a workflow is reading that task again."""
-    read_ids = getattr(getattr(CURRENT_CONTEXT.get(None), "side_state", None), "read_ids", None)
-    if read_ids is None:
-        return False
-    is_repeated = id in read_ids
-    read_ids.add(id)
-    return is_repeated
-
-
 @contextmanager
 def unrecorded_logging() -> Iterator[None]:
     """Treat a block in which tq logs a line as the inside of a step, because a replay may not log that line.

@@ -57,7 +57,6 @@ class Submitter:
             customer.answer: 5,
             customer.cancel: 1,
             customer.submit_documents: 2,
-            customer.submit_mailing: 2,
         }
 
     def run_once(self) -> None:

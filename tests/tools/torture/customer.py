@@ -6,7 +6,7 @@ import random
 import uuid
 from collections import deque
 
-from tests.tools.torture import documents, mailings, orders, work
+from tests.tools.torture import documents, orders, work
 from tests.tools.torture.answers import Answers
 from tests.tools.torture.ledger import FRAIL, PLANS
 from tq import Client, Retry
@@ -57,10 +57,6 @@ class Customer:
             return
         if self._has_hook and not self._is_full:
             documents.submit_documents(self._rng)
-
-    def submit_mailing(self) -> None:
-        if not self._is_full:
-            mailings.submit(orders.mail_out, orders.LEDGER)
 
     def answer(self) -> None:
         """Complete some of the open promises."""

@@ -34,7 +34,7 @@ for which it waits. Frail: one failure ends it, and it is retried until it compl
 class Ledger:
     """Appends events: ordered, accepted, cancelling, answering, answered, refused, ran and undone.
 
-    documents.py and mailings.py add events that have a ``document`` or a ``mailing`` instead of an ``order``.
+    documents.py adds events that have a ``document`` instead of an ``order``.
     """
 
     def __init__(self, folder: Path) -> None:

@@ -12,7 +12,6 @@ from typing import Any, Final
 
 import anyio
 
-from tests.tools.torture import mailings
 from tests.tools.torture.ledger import LOST, SOLD_OUT, Ledger
 from tests.tools.torture.work import ANSWERS, ORDERS, PARTS
 from tq import App, Fatal, Retry, WaitTimeout, current, group, sleep, step
@@ -27,9 +26,7 @@ RNG = random.Random(f"{os.environ.get('TQ_TORTURE_SEED')}-{os.getpid()}")
 # Short delays make most waits suspend the task and finish in a later run.
 side_channel.SUSPEND_AFTER_MS = RNG.choice((0, 100, 1_000))
 
-_lose_report = mailings.LoseReport(LEDGER, RNG)
-app = _lose_report.app = App(edition=2027, worker_middleware=[_lose_report])
-mail_out = mailings.declare(app, LEDGER, RETRY)
+app = App(edition=2027)
 allowed = app.promise("allowed", str, queue=ANSWERS)
 delivered = app.promise("delivered", str, queue=ANSWERS)
 

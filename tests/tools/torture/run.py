@@ -15,7 +15,6 @@ the rules:
     tq/sim/checkers/history.py  requests and responses
     ledger.py                   the effects of durable tasks, which they record in an external ledger
     document_checks.py          named limits, batches, hooks and stored values
-    mailings.py                 returned workflows whose attempts are interrupted
     hangs.py                    timeouts of calls
     final_state.py              the nodes' final states
 
@@ -40,7 +39,7 @@ from pathlib import Path
 
 import attrs
 
-from tests.tools.torture import chaos, document_checks, hangs, ledger, mailings
+from tests.tools.torture import chaos, document_checks, hangs, ledger
 from tests.tools.torture.answers import Answers
 from tests.tools.torture.chaos import Fault
 from tests.tools.torture.ends import read_ends, read_orders
@@ -85,7 +84,6 @@ class Report:
     states: Counter[str] = attrs.field(factory=Counter)
     orders: Counter[str] = attrs.field(factory=Counter)
     documents: Counter[str] = attrs.field(factory=Counter)
-    mailings: Counter[str] = attrs.field(factory=Counter)
     answers: Counter[str] = attrs.field(factory=Counter)
     crashes: int = 0
     fence_floor: int = 0
@@ -126,7 +124,6 @@ class Report:
         yield f"ends: {_format_counts(self.states)} · retention purged at least {self.purged} child tasks"
         yield f"orders: {_format_counts(self.orders)}"
         yield f"documents: {_format_counts(self.documents)}"
-        yield f"mailings: {_format_counts(self.mailings)}"
         yield f"answers: {_format_counts(self.answers)}"
         yield f"crashes counted by the broker: {self.crashes} · highest fence {self.fence_floor}"
         yield (
@@ -253,8 +250,7 @@ class _Round:
         documents = document_checks.read_ends(client, lines)
         self._report.documents.update(end.state for end in documents.values())
         self.orders = [*ledger.check(lines, ends), *document_checks.check(lines, documents)]
-        self.orders += [*document_checks.check_slots(client), *mailings.check(client, lines)]
-        self._report.mailings.update(line["what"] for line in lines if "mailing" in line)
+        self.orders += document_checks.check_slots(client)
 
     def _begin(self, client: Client, workers: dict[str, Process], clients: dict[str, Process]) -> None:
         """Start all processes and wait until each is active."""

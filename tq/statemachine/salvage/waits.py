@@ -69,13 +69,8 @@ def _clear_dependencies(txn: Txn, task: t.Task, losses: Losses) -> None:
 
 def _restore_edges(txn: Txn, task: t.Task, losses: Losses) -> list[tuple[bytes, int]]:
     """Return a task's unresolved edges. If any of them is lost, the task waits for all its edges again."""
-    if (
-        task.state is not State.WAITING
-        or not task.waits_left
-        or task.reason not in (Reason.NONE, Reason.ASLEEP, Reason.STAGED)
-    ):
+    if task.state is not State.WAITING or not task.waits_left or task.reason not in (Reason.NONE, Reason.ASLEEP):
         return []
-    is_staged = task.reason == Reason.STAGED  # The activation counts as one more dependency.
     edges: Edges = ()
     if suspension_record.is_suspended(task):
         if (suspension := suspension_record.read(txn, task.id)) is not None:
@@ -83,12 +78,12 @@ def _restore_edges(txn: Txn, task: t.Task, losses: Losses) -> list[tuple[bytes, 
         else:  # The task wakes up, and its replay reports the wait again.
             txn.delete(Table.TIMERS, keys.timer(Timer.WAKE, task.due_ms, task.id))
             task.due_ms = queries.log_time_ms(txn)
-    elif len(unresolved_edges(txn, task)) + is_staged < task.waits_left:
+    elif len(unresolved_edges(txn, task)) < task.waits_left:
         if (delegated := inputs.read_delegate(txn, task.id)) is not None:
             edges = ((delegated[0], ON_DONE),)
         elif has_open_dependencies(txn, task):
             edges = read_edges(txn, task.id)
-        task.waits_left = len(edges) + is_staged
+        task.waits_left = len(edges)
         if not edges:
             losses.incomplete[task.id] = "dependencies"
     position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)

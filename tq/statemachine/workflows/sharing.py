@@ -36,11 +36,7 @@ def find_outermost(ctx: ApplyContext, item: Task | Group) -> Task | Group:
 
 
 def is_in_cancelled_group(ctx: ApplyContext, item: Task | Group) -> bool:
-    while item.member is not None:  # This runs for every member that starts, and `iter_enclosing` is much slower.
-        item = group.must_load(ctx, item.member.group)
-        if item.is_cancelled:
-            return True
-    return False
+    return any(outer.is_cancelled for outer in iter_enclosing(ctx, item))
 
 
 def is_member_shared(ctx: ApplyContext, item: Task | Group) -> bool:

@@ -6,7 +6,6 @@ from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq.model.enums import Feature, Outcome
 from tq.model.named_limits import AcquireOutcome, LimitUse, Settlement, uses_to_wire
 from tq.statemachine import commands as c
-from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.views import limit_views, queries
 
 GRANTED, WAITING, STALE = AcquireOutcome
@@ -20,8 +19,8 @@ def use(name="api", key=None, cost=1):
 class LimitDriver(Driver):
     """Has a session that declares limits, given as ``name=(kind, value)``. Tasks are identified by their numbers."""
 
-    def __init__(self, format_=FORMAT, /, **declared):
-        super().__init__(format_=format_)
+    def __init__(self, **declared):
+        super().__init__()
         self.fences = {}
         self.open_session(types=("echo", "other", *Feature), queues=QUEUES)
         assert self.declare(**declared) is None
