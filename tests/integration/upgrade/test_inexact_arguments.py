@@ -18,7 +18,7 @@ WAIT_S = 60
 @pytest.mark.parametrize(("writer", "replayer"), [("old", "new"), ("new", "old")])
 def test_replay_repeats_no_call(sandbox, old, writer, replayer):
     shutil.copy(Path(__file__).with_name("inexact_arguments.py"), sandbox.folder)
-    broker = sandbox.broker(SETTINGS)
+    broker = sandbox.broker({**SETTINGS, "http": {"listen": ""}})
     broker.start_ready()
 
     def start_worker(version):

@@ -19,7 +19,7 @@ REPEATED_BY_OLD = {("plain", "container"), ("plain", "containers"), ("plain", "g
 @pytest.mark.parametrize(("writer", "replayer"), [("old", "old"), ("old", "new"), ("new", "old")])
 def test_mixed_versions_cause_no_repeated_step(sandbox, old, writer, replayer):
     shutil.copy(HERE / "caught_errors.py", sandbox.folder)
-    broker = sandbox.broker(SETTINGS)
+    broker = sandbox.broker({**SETTINGS, "http": {"listen": ""}})
     broker.start_ready()
 
     def run_worker(version, goal, is_reached):
