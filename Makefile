@@ -164,7 +164,7 @@ bench: $(INSTALLED_TQ)  ## run the benchmarks once [NODES=3]
 bench-docs: $(INSTALLED)  ## measure the capacity and the steady state, and update the performance page and the README [PART=capacity or steady] [ROUNDS=5]
 	$(BIN)/python -m tests.tools.performance $(PART) $(if $(ROUNDS),--rounds $(ROUNDS))
 
-bench-peers:  ## compare tq with other systems and update the documentation [PART=loopback, zones, tasks, asyncio, workflows, steps, embedded, map, startup or calls] [ROUNDS=5]; needs redis-server, rabbitmq-server, cc, PostgreSQL, npm
+bench-peers:  ## compare tq with other systems and update the documentation [PART=backlog, loopback, zones, tasks, asyncio, workflows, steps, embedded, map, startup or calls] [ROUNDS=5]; needs redis-server, rabbitmq-server, cc, PostgreSQL, npm
 	@$(MAKE) --no-print-directory install VENV=$(PEERS) PYTHON="$$($(PYTHON) tests/tools/peers/python.py)"
 	$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement tests/tools/peers/requirements.txt
 	$(if $(filter asyncio,$(or $(PART),asyncio)),$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --no-warn-conflicts --upgrade --target $(PEERS)/asyncio --requirement tests/tools/peers/coroutines/requirements.txt)

@@ -13,6 +13,7 @@ import sys
 from itertools import chain
 
 from tests.tools.peers import calls, clusters, many_inputs, startup, tasks
+from tests.tools.peers.backlog import measure as backlog
 from tests.tools.peers.common import BENCHMARKS_PAGE, PERFORMANCE_PAGE, ROOT
 from tests.tools.peers.coroutines import measure as coroutines
 from tests.tools.peers.embedded import measure as embedded
@@ -25,6 +26,7 @@ from tq.bench.processes import interrupt_on_sigterm
 
 PARTS = {
     "loopback": (clusters.loopback_table, "clusters on loopback", ("rabbitmq-server",)),
+    "backlog": (backlog.table, "backlog on three nodes", ("rabbitmq-server",)),
     "zones": (clusters.zones_table, "clusters in zones", ("rabbitmq-server", "cc")),
     "tasks": (tasks.table, "peers", ("redis-server", "rabbitmq-server")),
     "asyncio": (coroutines.table, "peers on asyncio", ("redis-server",)),

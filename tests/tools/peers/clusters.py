@@ -11,7 +11,6 @@ from importlib.metadata import version
 from tests.tools.peers import many_submitters, rabbitmq, rounds, tasks
 from tests.tools.peers.common import tq
 from tests.tools.peers.tasks import Peer, Testbed
-from tests.tools.peers.tuning import Tuning, format_tunings, tune
 from tests.tools.peers.zones import Zones, verify_delays
 from tests.tools.performance.common import describe_run_briefly
 from tq.bench.processes import Sandbox
@@ -19,9 +18,8 @@ from tq.bench.submitters import CONNECTIONS
 
 NODES = 3
 TQ, RABBITMQ = "tq, three nodes", "RabbitMQ, three nodes"
-RABBITMQ_SETTINGS = ("--prefetch 500", "--prefetch 500 --batch-acks", "--prefetch 2000 --batch-acks")
 MANY_SUBMITTERS = f"{CONNECTIONS} submitters"
-ZONES_COLUMNS = {"Single submissions (tasks/s)": ",.0f", **tasks.LATENCY_COLUMNS}
+COLUMNS = {"Single submissions (tasks/s)": ",.0f", **tasks.LATENCY_COLUMNS}
 DELAY_COLUMNS = {
     "Added round trip (ms)": ".2f",
     "Sync (ms)": ".2f",
@@ -32,21 +30,19 @@ DELAY_COLUMNS = {
 
 def loopback_table(only: str, round_count: int) -> Iterator[str]:
     """Yield the result tables for nodes without added delays."""
-    tunings: dict[str, Tuning[str]] = {}
-    results = _alternate(partial(_start_on_loopback, tunings), only, round_count)
-    yield from rounds.format_medians(results, {**tasks.COLUMNS, f"{MANY_SUBMITTERS} (tasks/s)": ",.0f"})
-    yield from _format_ratios(results, (*tasks.RATIO_HEADINGS, MANY_SUBMITTERS))
-    yield from format_tunings(tunings)
+    results = _alternate(_start_on_loopback, only, round_count)
+    yield from rounds.format_medians(results, {**COLUMNS, f"{MANY_SUBMITTERS} (tasks/s)": ",.0f"})
+    yield from _format_ratios(results, ("Submissions", *tasks.LATENCY_HEADINGS, MANY_SUBMITTERS))
     yield from _format_versions(round_count)
 
 
 def zones_table(only: str, round_count: int) -> Iterator[str]:
     """Yield the result tables for nodes with a delayed network and slow syncs, followed by the measured delays."""
     figures = _alternate(_start_in_zones, only, round_count)
-    split = len(ZONES_COLUMNS)
+    split = len(COLUMNS)
     results = {name: [row[:split] for row in rows] for name, rows in figures.items()}
     delays = {name: [row[split:] for row in rows] for name, rows in figures.items()}
-    yield from rounds.format_medians(results, ZONES_COLUMNS)
+    yield from rounds.format_medians(results, COLUMNS)
     yield from _format_ratios(results, ("Submissions", *tasks.LATENCY_HEADINGS))
     yield ""
     yield from rounds.format_medians(delays, DELAY_COLUMNS, "Measured delays")
@@ -55,32 +51,25 @@ def zones_table(only: str, round_count: int) -> Iterator[str]:
 
 def _peer(name: str, zones: Zones | None) -> Peer:
     if name == TQ:
-        return Peer(name, "on_tq", tasks.TQ_WORKER, partial(tq, count=NODES, zones=zones), settings=tasks.TQ_SETTINGS)
+        return Peer(name, "on_tq", tasks.TQ_WORKER, partial(tq, count=NODES, zones=zones))
     worker = [sys.executable, "-m", "tests.tools.peers.on_rabbitmq"]
-    return Peer(
-        name, "on_rabbitmq", worker, partial(rabbitmq.start, count=NODES, zones=zones), settings=RABBITMQ_SETTINGS
-    )
+    return Peer(name, "on_rabbitmq", worker, partial(rabbitmq.start, count=NODES, zones=zones))
 
 
-def _start_on_loopback(tunings: dict[str, Tuning[str]], name: str, sandbox: Sandbox) -> Callable[[], rounds.Figures]:
-    """Start and tune a system. Return a function that measures ``tasks.COLUMNS``, then ``MANY_SUBMITTERS``."""
-    peer = _peer(name, None)
-    testbed = Testbed(peer, sandbox)
+def _start_on_loopback(name: str, sandbox: Sandbox) -> Callable[[], rounds.Figures]:
+    """Start a system, and return a function that measures one round: ``COLUMNS``, then ``MANY_SUBMITTERS``."""
+    testbed = Testbed(_peer(name, None), sandbox)
     connect = many_submitters.connect_to_tq if name == TQ else many_submitters.connect_to_rabbitmq
-    testbed.measure_start_latencies()  # This declares RabbitMQ's queue, which the prepared frames do not.
-    tunings[name] = tune(name, peer.settings, lambda setting: testbed.submit_concurrently(connect, setting)[1])
 
     def measure() -> rounds.Figures:
-        # A worker can prefetch most of a single submitter's backlog before the clock starts.
-        single_rate, _inflated_throughput, *latencies_ms = testbed.measure()
-        concurrent_rate, throughput = testbed.submit_concurrently(connect, tunings[name].fastest)
-        return single_rate, throughput, *latencies_ms, concurrent_rate
+        single_rate, _throughput, *latencies_ms = testbed.measure()  # This also declares RabbitMQ's queue.
+        return single_rate, *latencies_ms, testbed.submit_concurrently(connect)
 
     return measure
 
 
 def _start_in_zones(name: str, sandbox: Sandbox) -> Callable[[], rounds.Figures]:
-    """Start a system, and return a function that measures one round: ``ZONES_COLUMNS``, then ``DELAY_COLUMNS``."""
+    """Start a system, and return a function that measures one round: ``COLUMNS``, then ``DELAY_COLUMNS``."""
     zones = Zones(sandbox)
     testbed = Testbed(_peer(name, zones), sandbox)
 

@@ -10,7 +10,8 @@ import json
 import socket
 import struct
 import time
-from typing import Any
+from typing import Any, NamedTuple
+from uuid import uuid4
 
 import pika
 from pika import frame, spec
@@ -25,21 +26,33 @@ CHANNEL = 1
 ACK = struct.Struct(">BHIIQ?B")  # The frame's type, channel and size, the method, its tag and flag, and the end marker.
 
 
+class Message(NamedTuple):
+    """An AMQP message to publish copies of. Each copy has a new UUID in place of ``task_id``, unless that is empty."""
+
+    queue: str
+    properties: Any
+    body: bytes
+    task_id: str = ""
+
+
+PLAIN_MESSAGE = Message(on_rabbitmq.QUEUE, spec.BasicProperties(), json.dumps(mark.DOCUMENT).encode())
+
+
 def connect_to_tq(addresses: str) -> list[Caller]:
     call = on_tq.ran.spec(mark.DOCUMENT)
     requests = Requests(task_spec.Spec(b"", call.type, call.payload, content_type=call.content_type))
     return [TaskCaller(ConnectionOptions(addresses), requests) for _ in range(CONNECTIONS)]
 
 
-def connect_to_rabbitmq(url: str) -> list[Caller]:
+def connect_to_rabbitmq(url: str, message: Message = PLAIN_MESSAGE) -> list[Caller]:
     """Connect the publishers. The quorum queue must exist."""
-    return [Publisher(pika.URLParameters(url)) for _ in range(CONNECTIONS)]
+    return [Publisher(pika.URLParameters(url), message) for _ in range(CONNECTIONS)]
 
 
 class Publisher:
     """An AMQP connection with publisher confirms and one unconfirmed message at a time."""
 
-    def __init__(self, parameters: Any) -> None:
+    def __init__(self, parameters: Any, message: Message) -> None:
         self.socket = socket.create_connection((parameters.host, parameters.port), READY_SECONDS_MAX)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._received = b""
@@ -47,18 +60,19 @@ class Publisher:
         self._sent_s = 0.0
         self._open(parameters)
         self.socket.setblocking(False)
-        body = json.dumps(mark.DOCUMENT).encode()
+        self._task_id = message.task_id.encode()
         parts = (
-            frame.Method(CHANNEL, spec.Basic.Publish(routing_key=on_rabbitmq.QUEUE)),
-            frame.Header(CHANNEL, len(body), spec.BasicProperties()),
-            frame.Body(CHANNEL, body),
+            frame.Method(CHANNEL, spec.Basic.Publish(routing_key=message.queue)),
+            frame.Header(CHANNEL, len(message.body), message.properties),
+            frame.Body(CHANNEL, message.body),
         )
         self._message = b"".join(part.marshal() for part in parts)
 
     def submit(self) -> None:
         self._published += 1
         self._sent_s = time.monotonic()
-        self.socket.sendall(self._message)
+        has_id = bool(self._task_id)
+        self.socket.sendall(self._message.replace(self._task_id, str(uuid4()).encode()) if has_id else self._message)
 
     def receive(self) -> float | None:
         self._read()
