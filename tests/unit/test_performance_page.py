@@ -47,19 +47,17 @@ def test_rates_must_bracket_the_confirmed_rate(start_p99_ms: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("ratios", "is_lower_better", "expected"),
+    ("ratios", "expected"),
     [
-        (("9.00 (8.00–9.50)", "2.00 (1.50–3.00)"), False, "Leads: 2.00 × B"),
-        (("0.50 (0.40–0.60)", "2.00 (1.50–3.00)"), False, "Trails: 0.50 × A"),
-        (("0.50 (0.40–0.60)", "2.00 (1.50–3.00)"), True, "Trails: 0.50 × B"),
-        (("0.50 (0.40–0.60)", "0.20 (0.10–0.30)"), True, "Leads: 2.00 × A"),
-        (("1.20 (0.90–1.40)", "2.00 (1.50–3.00)"), False, "Level: 1.20 × A"),
+        ({"A": "9.00 (8.00–9.50)", "B": "2.00 (1.50–3.00)"}, "2.0 times as fast as B"),
+        ({"A": "0.50 (0.40–0.60)", "B": "2.00 (1.50–3.00)"}, "2.0 times as slow as A"),
+        ({"A": "3.00 (2.00–4.00)", "Bare consumer": "0.50 (0.40–0.60)"}, "3.0 times as fast as A"),
     ],
 )
-def test_readme_compares_tq_with_the_best_peer(ratios: tuple[str, str], is_lower_better: bool, expected: str) -> None:
-    rows = "".join(f"| tq, one node ÷ {peer} | {ratio} |\n" for peer, ratio in zip("AB", ratios, strict=True))
+def test_readme_compares_tq_with_the_best_task_queue(ratios: dict[str, str], expected: str) -> None:
+    rows = "".join(f"| tq, one node ÷ {peer} | {ratio} |\n" for peer, ratio in ratios.items())
     page = f"<!-- peers: begin -->\n| Ratio | Speed |\n|---|---|\n{rows}<!-- peers: end -->"
-    assert readme.compare(page, readme.Comparison("", ("peers",), "Speed", is_lower_better), "One node") == expected
+    assert readme.compare(page, readme.Comparison("", ("peers",), "Speed"), "One node") == expected
 
 
 def test_readme_has_the_figures_of_the_performance_page() -> None:
@@ -69,7 +67,7 @@ def test_readme_has_the_figures_of_the_performance_page() -> None:
 
 def test_readme_names_the_versions_of_only_its_own_figures() -> None:
     versions = dict.fromkeys(("summary", "steady", "peers", "clusters on loopback"), "0.10.0")
-    versions |= {"peers with steps": "0.9.0", "map": "0.8.0"}
+    versions |= {"backlog on three nodes": "0.9.0", "map": "0.8.0"}
     page = "".join(
         f"<!-- {name}: begin -->\ntq {version}\n<!-- {name}: end -->\n" for name, version in versions.items()
     )

@@ -24,17 +24,14 @@ class Comparison(NamedTuple):
     label: str
     sections: tuple[str, ...]
     column: str
-    is_lower_better: bool = False
 
 
-QUEUES = ("peers", "clusters on loopback")
 COMPARISONS = (
-    Comparison("Worker throughput", QUEUES, "Throughput"),
-    Comparison("Durable steps per second", ("peers with steps",), "Throughput"),
-    Comparison("Submission rate, 64 callers", QUEUES, "64 submitters"),
-    Comparison("Submission rate, one caller", QUEUES, "Submissions"),
-    Comparison("Start speed (1 ÷ latency)", QUEUES, "Start latency, random arrivals", is_lower_better=True),
+    Comparison("Running a backlog", ("peers", "backlog on three nodes"), "Throughput"),
+    Comparison("Submitting from one thread", ("peers", "clusters on loopback"), "Submissions"),
 )
+BARE = "Bare "
+"""Starts the name of a consumer that is not a task queue."""
 SECTIONS = {"summary", "steady", *(section for comparison in COMPARISONS for section in comparison.sections)}
 
 
@@ -47,14 +44,14 @@ def format_table(page: str) -> Iterator[str]:
     batched = read_cells(page, "steady")
     yield from format_heading(["Measurement", *CLUSTERS])
     rates = [sustained["Sustained rate (tasks/s)", name] for name in CLUSTERS]
-    yield format_row(["Single submissions with TLS, sustained (tasks/s)", *rates])
+    yield format_row(["Tasks submitted and run per second, one per request", *rates])
     medians = [batched[name, "Submitted, run and purged (tasks/s)"].split()[0] for name in CLUSTERS]
-    yield format_row(["Batches of 100 without TLS (tasks/s)", *medians])
+    yield format_row(["Tasks submitted and run per second, 100 per request", *medians])
     for comparison in COMPARISONS:
         yield format_row([comparison.label, *(compare(page, comparison, name) for name in CLUSTERS)])
     yield ""
     versions, processors = " and ".join(list_measured_versions(page)), " and ".join(list_processors(page))
-    yield f"These figures were measured with tq {versions} on this hardware: {processors}."
+    yield f"These figures were measured with tq {versions}, on two cores of {processors}."
 
 
 def list_processors(page: str) -> list[str]:
@@ -73,22 +70,19 @@ def list_measured_versions(page: str) -> list[str]:
 
 
 def compare(page: str, comparison: Comparison, cluster: str) -> str:
-    """Describe the ratio to the best other system, so that higher is always better.
-
-    tq leads or trails only if it did so in every round.
-    """
+    """Describe the median ratio to the best other system."""
     prefix = f"tq, {cluster.lower()} ÷ "
     ratios = [
-        (*map(float, match.groups()), row.removeprefix(prefix).partition(",")[0])
+        (float(match[1]), row.removeprefix(prefix).partition(",")[0])
         for section in comparison.sections
         for (row, column), cell in read_cells(page, section).items()
-        if row.startswith(prefix) and column == comparison.column and (match := RATIO.fullmatch(cell))
+        if row.startswith(prefix)
+        and BARE not in row
+        and column == comparison.column
+        and (match := RATIO.fullmatch(cell))
     ]
-    if not ratios:
-        return "Not compared"
-    median, low, high, peer = max(ratios) if comparison.is_lower_better else min(ratios)
-    verdict = "Level" if low <= 1 <= high else "Leads" if (median < 1) == comparison.is_lower_better else "Trails"
-    return f"{verdict}: {1 / median if comparison.is_lower_better else median:.2f} × {peer}"
+    median, peer = min(ratios)
+    return f"{median:.1f} times as fast as {peer}" if median >= 1 else f"{1 / median:.1f} times as slow as {peer}"
 
 
 def read_cells(page: str, section: str) -> dict[tuple[str, str], str]:
