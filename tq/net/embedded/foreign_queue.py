@@ -10,7 +10,6 @@ import errno
 import os
 import socket
 from contextlib import ExitStack, suppress
-from shlex import quote
 from typing import Final, NamedTuple
 
 from tq import portability
@@ -65,7 +64,7 @@ class ForeignQueue(NamedTuple):
                 writers, change = ("every user", "go-w") if part.is_world_writable else ("its group", "g-w")
                 raise self.reject(
                     f"root does not trust its path, because {writers} may write to {part.path}. "
-                    f"`chmod {change} {quote(part.path)}` removes that permission"
+                    f"`{command('chmod {} {}', change, part.path)}` removes that permission"
                 )
         file = portability.pin_file(part, SOCKET, opened)
         if not file.is_socket or file.status.st_uid != self.owner:
