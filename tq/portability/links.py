@@ -195,7 +195,7 @@ def _is_hard_link(status: os.stat_result) -> bool:
 
 
 def _check_link(directory: PinnedFile, link: PinnedFile) -> None:
-    # Whoever can change the directory can also move one of root's own links there.
+    # A user with write access to the directory can move a root-owned link into it.
     if link.status.st_uid or directory.is_exposed:
         raise UntrustedLink(link.path)
 
