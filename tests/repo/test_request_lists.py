@@ -62,9 +62,9 @@ RULES = {
         {
             "Clients change tasks with them.": " ".join(CHANGE_TASKS),
             "Workers write with them.": "RegisterWorker DeregisterWorker ClaimTask TaskResult Heartbeat Progress "
-            "Checkpoint Remember HoldUndos AcquireLimits SettleLimits DeclareCrons",
-            "They change other state.": "SetQueue DrainWorker ChangeCluster Keys StopJob Tell ChangeNotes ChangeLimit "
-            "OfferLimit SetCron",
+            "Checkpoint AppendSteps HoldUndos AcquireLimits SettleLimits DeclareCrons",
+            "They change other state.": "SetQueue DrainWorker ChangeCluster Keys StopJob Publish UpdateKeyValues "
+            "ChangeLimit OfferLimit SetCron",
         },
     ),
     "_list_task_ids: an unknown outcome names its tasks": (

@@ -32,7 +32,7 @@ def check_questions(
     for spec, call, outcome in repeated[:CHECKED_MAX]:
         try:
             promise = yield from client_call(app, Client.get, outcome.id, parts=PART_PAYLOAD, timeout=CHECK_TIMEOUT_S)
-            is_reused = promise.payload != spec.payload and _asks_another_question(promise, call)
+            is_reused = promise.payload != spec.payload and _has_other_arguments(promise, call)
         except (TqError, OSError):  # The promise cannot be read, or the codec has an outage.
             return
         if is_reused:
@@ -45,6 +45,6 @@ def check_questions(
             )
 
 
-def _asks_another_question(promise: TaskInfo, call: TaskCall) -> bool:
-    # A promise has no question if its value was supplied before anyone requested it.
+def _has_other_arguments(promise: TaskInfo, call: TaskCall) -> bool:
+    # A promise has no arguments if its value was supplied before anyone requested it.
     return not has_same_call(promise, call) and not has_same_call(promise, TaskCall(call.definition, (), {}))

@@ -1,7 +1,7 @@
 """The message that tells the broker which step sent the partial results that follow it.
 
-Workers publish partial results with TELL, under the task's queue and ID. A source message uses another key, so brokers
-and listeners that predate it ignore it. It applies to the task's later messages in the same request.
+Workers publish partial results with PUBLISH, under the task's queue and ID. A source message uses another key, so
+brokers and listeners that predate it ignore it. It applies to the task's later messages in the same request.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ def purge_under_faults(cluster: SimCluster, faults: FaultInjector, random: Seede
     # The cluster keeps an older log format until it needs a newer one, and older tombstones record no queues.
     may_lack_queues = broker.replica.machine.format < COMPACT_TOMBSTONES_FORMAT
     expected = {id: known for id in ids if (known := _read(txn, id)) is not None}
-    remembered_until_ms = queries.log_time_ms(txn) + WINDOW_MS
+    window_end_ms = queries.log_time_ms(txn) + WINDOW_MS
     retention = RETENTIONS[random.below(len(RETENTIONS))]
     for name, host in cluster.hosts.items():
         host.config = attrs.evolve(host.config, retention=retention)
@@ -62,7 +62,7 @@ def purge_under_faults(cluster: SimCluster, faults: FaultInjector, random: Seede
         for host in cluster.live():
             # A restarted node may not have applied the whole log yet, and so may not know the newest tasks.
             if host.broker is not None and host.broker.replica.machine.settings.tombstone_keep_ms == WINDOW_MS:
-                _check(host.name, host.broker.txn, expected, remembered_until_ms, may_lack_queues=may_lack_queues)
+                _check(host.name, host.broker.txn, expected, window_end_ms, may_lack_queues=may_lack_queues)
 
     def is_done() -> bool:
         leader = cluster.leader()

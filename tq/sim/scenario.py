@@ -77,14 +77,18 @@ LOG_SHOWN_MAX = 30
 class Scenario:
     """The run for one seed, from empty disks to the final checks."""
 
-    def __init__(self, seed: int, story_ms: int = SCENARIO_MS, size: int = 3, *, is_old_format: bool = False) -> None:
-        """Create the cluster, the fault injector, the checkers and the simulated clients. Faults last for ``story_ms``.
+    def __init__(
+        self, seed: int, duration_ms: int = SCENARIO_MS, size: int = 3, *, is_old_format: bool = False
+    ) -> None:
+        """Create the cluster, the fault injector, the checkers and the simulated clients.
+
+        Faults last for ``duration_ms``.
 
         The seed also selects the features to exercise. One seed in five changes the cluster's membership, and one in
         three ends with retention.
         """
         self.seed = seed
-        self.duration_ms = story_ms
+        self.duration_ms = duration_ms
         self.random = SeededRandom(seed)
         # Injected disk faults may stop a node with ``StorageFailed``. Any other error fails the run.
         self.cluster = SimCluster(seed, size, expected=(StorageFailed,))
@@ -328,12 +332,12 @@ class Scenario:
         ]
 
 
-def play(seed: int, story_ms: int = SCENARIO_MS, size: int = 3, *, is_old_format: bool = False) -> Scenario:
+def play(seed: int, duration_ms: int = SCENARIO_MS, size: int = 3, *, is_old_format: bool = False) -> Scenario:
     """Run and check the scenario for ``seed``. Any exception gets notes with the seed and the most recent faults.
 
     Raises ``AssertionError`` if a guarantee is violated. Other exceptions are bugs in the broker or the simulator.
     """
-    scenario = Scenario(seed, story_ms, size, is_old_format=is_old_format)
+    scenario = Scenario(seed, duration_ms, size, is_old_format=is_old_format)
     try:
         scenario.play()
         violations = scenario.find_violations()

@@ -1,13 +1,13 @@
 """A small key-value store with expiry, for programs such as Celery that use tq as a broker and need to store results.
 
-An entry is called a *note*. A note is replaced as a whole. It records the index of the log entry that last wrote it, so
+An entry is replaced as a whole. It records the index of the log entry that last wrote it, so
 a reader can wait for a newer value.
 
 A key can also *count* members. Each member gets a position, and gets the same position if it is counted again. The
 caller that receives the last expected position therefore knows that all members have arrived, however many were
 repeated.
 
-A writer can give a note a *rank*, and the write is then ignored if the stored note has a higher rank. Among
+A writer can give an entry a *rank*, and the write is then ignored if the stored entry has a higher rank. Among
 uncoordinated writers, the highest rank wins regardless of who writes last.
 
 | Key in KEYS                          | Value                                                           |
@@ -25,55 +25,55 @@ from tq import limits
 from tq.errors import TqError
 from tq.model import cbor
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import NOTE_UNCHANGED, NoteAction, NotesChange, NotesExpire
+from tq.statemachine.commands import KEY_VALUE_UNCHANGED, KeyValueAction, KeyValuesExpire, KeyValuesUpdate
 from tq.statemachine.log_formats import SMALL_SLICES_FORMAT
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 Row = list[Any]
-"""A stored note as ``[expiry time, log index, value]``, followed by its rank if it has one."""
+"""A stored entry as ``[expiry time, log index, value]``, followed by its rank if it has one."""
 VALUE_INDEX: Final = 2
 RANK_INDEX: Final = 3
 _INDEX_BYTES: Final = 100
-"""A low estimate of the space for a note's key, fields and expiry row."""
+"""A low estimate of the space for an entry's key, fields and expiry row."""
 _FORECAST_MS_MAX: Final = 30 * limits.DAY_MS
-"""The disk forecast counts a note for at most this time, because notes that never expire would outgrow any disk."""
+"""The disk forecast counts an entry for at most this time, because entries that never expire would outgrow any disk."""
 
 
-def apply_changes(ctx: ApplyContext, command: NotesChange) -> list[int] | TqError:
-    """Apply a batch of changes to the key-value store, and return one response for each change."""
-    return [_apply_change(ctx, *item) for item in command.items]  # type: ignore[arg-type]  # Validated by ``decode``.
+def apply_updates(ctx: ApplyContext, command: KeyValuesUpdate) -> list[int] | TqError:
+    """Apply a batch of updates to the key-value store, and return one response for each update."""
+    return [_apply_update(ctx, *item) for item in command.items]  # type: ignore[arg-type]  # Validated by ``decode``.
 
 
 def remove(ctx: ApplyContext, key: str) -> bool:
     """Delete a key, and return whether it existed."""
-    return read(ctx.txn, key) is not None and bool(_apply_change(ctx, NoteAction.REMOVE, key, None, 0))
+    return read(ctx.txn, key) is not None and bool(_apply_update(ctx, KeyValueAction.REMOVE, key, None, 0))
 
 
-def _apply_change(ctx: ApplyContext, action: int, key: str, body: Any, ttl_ms: int, *rank: int) -> int:
-    """Apply one action to a key: set its value, remove it, renew its expiry (KEEP), or count a member under it.
+def _apply_update(ctx: ApplyContext, action: int, key: str, body: Any, ttl_ms: int, *rank: int) -> int:
+    """Apply one action to a key: set its value, remove it, renew its expiry, or count a member under it.
 
     ``body`` is the value to set, or the member to count. Counting returns the member's position in arrival order. The
     other actions return 1 if the key existed, and 0 otherwise.
 
-    If the stored value has a higher ``rank``, nothing changes and the result is NOTE_UNCHANGED.
+    If the stored value has a higher ``rank``, nothing changes and the result is KEY_VALUE_UNCHANGED.
     """
     until_ms = ctx.time_ms + ttl_ms
     key_hash = keys.hash_key(key)
     existing = _read(ctx.txn, key_hash)
     # Both ranks are lists of at most one item. An empty list means no rank, and sorts first.
     if rank and existing is not None and existing[RANK_INDEX:] > list(rank):
-        return NOTE_UNCHANGED
+        return KEY_VALUE_UNCHANGED
     # The broker uses this list to wake the clients that are waiting for the key to change.
     ctx.values_changed.append(key)
     match action:
-        case NoteAction.SET:
+        case KeyValueAction.SET:
             _write(ctx, key_hash, existing, until_ms, body, *rank)
-        case NoteAction.REMOVE:
+        case KeyValueAction.REMOVE:
             if existing is not None:
                 _remove(ctx, key_hash, existing)
-        case NoteAction.KEEP:
+        case KeyValueAction.RENEW:
             if existing is not None:
                 _write(ctx, key_hash, existing, until_ms, *existing[VALUE_INDEX:])
         case _:
@@ -99,7 +99,7 @@ def _count_member(ctx: ApplyContext, key_hash: bytes, existing: Row | None, unti
     return int(position)
 
 
-def expire(ctx: ApplyContext, command: NotesExpire) -> int:
+def expire(ctx: ApplyContext, command: KeyValuesExpire) -> int:
     """Delete up to ``command.limit`` expired key-value entries, and return how many were deleted."""
     txn = ctx.txn
     expired = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.key_value_expiry(ctx.time_ms + 1, b""), command.limit)
@@ -138,7 +138,7 @@ def _read(txn: ReadTxn, key_hash: bytes) -> Row | None:
 
 
 def _write(ctx: ApplyContext, key_hash: bytes, existing: Row | None, until_ms: int, *value: object) -> None:
-    """Store a note and its expiry row in place of ``existing``. ``value`` may be followed by a rank."""
+    """Store an entry and its expiry row in place of ``existing``. ``value`` may be followed by a rank."""
     if existing is not None:
         ctx.txn.delete(Table.KEYS, keys.key_value_expiry(existing[0], key_hash))
         ctx.key_value_byte_ms -= _measure_byte_ms(ctx, existing)
@@ -156,7 +156,7 @@ def _remove(ctx: ApplyContext, key_hash: bytes, existing: Row) -> None:
 
 
 def _measure_byte_ms(ctx: ApplyContext, row: Row) -> int:
-    """Return a note's size multiplied by its remaining lifetime."""
+    """Return an entry's size multiplied by its remaining lifetime."""
     value = row[VALUE_INDEX]
     remaining_ms: int = min(max(0, row[0] - ctx.time_ms), _FORECAST_MS_MAX)
     return (_INDEX_BYTES + (len(value) if isinstance(value, bytes) else 0)) * remaining_ms

@@ -76,12 +76,12 @@ class ApplyResult:
         released: ``(id, fence)`` of each lease that ended, for any reason.
         cancels: ``(id, fence, session, grace_ms)`` of each running task whose worker must be asked to stop it.
         api_keys_changed: The IDs of API keys that became inactive, or whose secrets changed.
-        values_changed: The keys of the notes that were written.
+        values_changed: The keys of the key-value entries that were written.
         changed_limits: The IDs of the named limits that have open requests and may have opened.
         tasks_with_new_values: The IDs of the tasks whose stored values were written.
         prefetched_limits: For each session, the IDs of the named limits and keys of the tasks that it has prefetched.
         recalled_limits: The IDs of the named limits and keys whose prefetched tasks must no longer start.
-        key_value_byte_ms: The change in the sum of each note's size multiplied by its lifetime.
+        key_value_byte_ms: The change in the sum of each key-value entry's size multiplied by its lifetime.
     """
 
     index: int

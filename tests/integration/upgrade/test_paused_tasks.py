@@ -33,7 +33,7 @@ def pause_task(address: str, id: bytes) -> None:
         connection.request(20, m.RegisterWorker(1, SESSION, "worker", ["bill"], ["default"], {}))
         (grant,) = connection.request(20, m.ClaimTask(2, SESSION, 1, [], 1, 10_000)).grants
         lease = [id, grant[GRANT_FENCE]]
-        connection.request(20, m.Remember(3, SESSION, [[*lease, 0, START_ROW, None, False]]))
+        connection.request(20, m.AppendSteps(3, SESSION, [[*lease, 0, START_ROW, None, False]]))
         body = Divergence(0, "charge", ["pay"], Cause.BLOCKED).to_body()
         assert connection.request(20, m.TaskResult(4, SESSION, [[*lease, PAUSE, body]])).items == [0]
     finally:

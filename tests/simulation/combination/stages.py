@@ -16,7 +16,7 @@ from tq import Client
 from tq.bench.processes import Sandbox, pause_while_alive
 from tq.model.cleanup_rows import read_children
 from tq.model.value_record import find_write
-from tq.protocol.messages import Remember
+from tq.protocol.messages import AppendSteps
 from tq.testing import MemoryBroker, memory_broker
 from tq.testing.worker import CrashInjector
 
@@ -51,7 +51,7 @@ class TriggeredCrashes(CrashInjector):
 
 
 def _lacks_progress(message) -> bool:
-    return isinstance(message, Remember) and all(
+    return isinstance(message, AppendSteps) and all(
         find_write(row) or read_children(row) for _id, _fence, _number, row, *_ in message.items
     )
 

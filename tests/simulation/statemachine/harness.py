@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import astuple
 from typing import Any
 
-from tests.simulation.statemachine import indexes, model_crons, model_notes, query_checks
+from tests.simulation.statemachine import indexes, model_crons, model_key_values, query_checks
 from tests.simulation.statemachine.model import Model, StaleOrAlready
 from tq.errors import TqError, from_wire
 from tq.model.enums import JOB_OPERATIONS, ReportOutcome, State, SubmitOutcome
@@ -111,7 +111,7 @@ class Harness:
         indexes.check_groups(self.store.txn, self.model)
         query_checks.check(self.store.txn, self.model, self.machine.settings)
         model_crons.check(self.store.txn, self.model)
-        model_notes.check(self.store.txn, self.model)
+        model_key_values.check(self.store.txn, self.model)
         self.model.named_limits.check(self.store.txn)
         hooks = [view for type_ in sorted(self.machine.hooks.by_type) for view in self.machine.hooks.views(type_)]
         assert [(v["type"], v["queue"], set(v["states"]), v["workers"]) for v in hooks] == self.model.hooks.views()

@@ -37,12 +37,12 @@ BATCH = "open w; batches w size=2; submit a | b | c; claim w"
 HOOKED = "open w; hooks w echo=cancelled; submit a; cancel a"
 CLAIMED = "open w; submit a; claim w"
 ALWAYS_OPEN = (NamedLimit, "opens_at_ms", property(lambda _limit: 0))
-_to_completed, _gather, _remember = report.to_completed, gather.gather, apply._HANDLERS[c.Remember]
+_to_completed, _gather, _append_steps = report.to_completed, gather.gather, apply._HANDLERS[c.StepsAppend]
 
 
 def set_in_record(number):
     record = cbor.dumps([6, b"", "", 0, [], {"value": [number, "stage", "text/plain", b""]}])
-    return lambda reader: c.Remember([[name_id("a"), reader.fences[name_id("a")], 0, record, None, True]])
+    return lambda reader: c.StepsAppend([[name_id("a"), reader.fences[name_id("a")], 0, record, None, True]])
 
 
 def write_unfenced(ctx, id, _fence, value):
@@ -52,7 +52,7 @@ def write_unfenced(ctx, id, _fence, value):
 def publish_repeated_record(ctx, command):
     for id, _fence, _number, record, *_ in command.items:
         write_unfenced(ctx, id, 0, value_record.find_write(record))
-    return _remember(ctx, command)
+    return _append_steps(ctx, command)
 
 
 MUTATIONS = {
@@ -164,7 +164,7 @@ def test_a_repeated_record_must_not_publish_again(monkeypatch):
     lines = [CLAIMED, set_in_record(1), "release a; claim w", set_in_record(2)]
     run_model(lines)
     assert run_checkers(lines)[0] == set()
-    monkeypatch.setitem(apply._HANDLERS, c.Remember, publish_repeated_record)
+    monkeypatch.setitem(apply._HANDLERS, c.StepsAppend, publish_repeated_record)
     assert run_checkers(lines)[0] == {"value"}
     with pytest.raises(AssertionError):
         run_model(lines)

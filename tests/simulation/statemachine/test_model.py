@@ -353,7 +353,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
             task = self.pair.model.tasks.get(id)
             step_count = 0 if task is None else len(task.step_log)
             items.append([id, fence, max(0, step_count + step), row, undo, further])
-        self.issue(c.Remember(items), alone)
+        self.issue(c.StepsAppend(items), alone)
 
     @precondition(lambda self: self.granted)
     @rule(
@@ -545,21 +545,23 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.issue(c.QueueSet(own, queue, "ana", [["paused", False], ["max_length", None], ["rate", None]]), alone)
 
     @rule(
-        what=st.sampled_from(c.NoteAction),
+        what=st.sampled_from(c.KeyValueAction),
         key=st.sampled_from(["a", "b"]),
         body=st.sampled_from(["x", "y", "z"]),
         ttl=st.sampled_from([0, 1_000, 60_000]),
         rank=st.sampled_from([None, 0, 1, 2]),
         alone=st.booleans(),
     )
-    def notes_change(self, what: c.NoteAction, key: str, body: str, ttl: int, rank: int | None, alone: bool) -> None:
-        value = {c.NoteAction.SET: body.encode(), c.NoteAction.COUNT: body}.get(what)
-        ranked = [rank] if what is c.NoteAction.SET and rank is not None else []
-        self.issue(c.NotesChange([[int(what), key, value, ttl, *ranked]]), alone)
+    def key_values_update(
+        self, what: c.KeyValueAction, key: str, body: str, ttl: int, rank: int | None, alone: bool
+    ) -> None:
+        value = {c.KeyValueAction.SET: body.encode(), c.KeyValueAction.COUNT: body}.get(what)
+        ranked = [rank] if what is c.KeyValueAction.SET and rank is not None else []
+        self.issue(c.KeyValuesUpdate([[int(what), key, value, ttl, *ranked]]), alone)
 
     @rule(limit=st.sampled_from([1, 500]), alone=st.booleans())
-    def notes_expire(self, limit: int, alone: bool) -> None:
-        self.issue(c.NotesExpire(limit), alone)
+    def key_values_expire(self, limit: int, alone: bool) -> None:
+        self.issue(c.KeyValuesExpire(limit), alone)
 
     @rule(limit=st.sampled_from([1, 3, 500, 500]), times=st.sampled_from([1, 1, 4]))
     def names_forget(self, limit: int, times: int) -> None:

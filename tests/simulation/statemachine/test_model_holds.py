@@ -24,7 +24,7 @@ def test_held_compensation_matches_the_model(start: dict[str, int], commands: li
     undo = Spec(UNDO, "echo", b"", expires_in_ms=60_000, deadline_ms=70_000, **start)
     undo = undo._replace(headers=((STEP_HEADER, CHILD.hex()),), depends_on=((CHILD, ON_DONE),))
     rows = [(cleanup_rows.START_ROW, None), (b"step", encode(undo))]
-    pair.apply([c.Remember([[SAGA, fence, number, *row, False] for number, row in enumerate(rows)])])
+    pair.apply([c.StepsAppend([[SAGA, fence, number, *row, False] for number, row in enumerate(rows)])])
     pair.apply([c.Report(SESSION, [[SAGA, fence, int(Outcome.FAIL), [["E", "m", "t"], True, None]]], 0)])
     for command in commands:
         pair.time_ms += 1_000

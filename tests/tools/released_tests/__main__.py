@@ -19,7 +19,7 @@ import pytest
 from tests.integration.upgrade import released
 from tests.support.environment import clear_tq_variables
 from tests.tools import retry
-from tests.tools.released_tests import differences, selection
+from tests.tools.released_tests import differences, private_names, selection
 from tq.revision import revision
 
 
@@ -29,6 +29,7 @@ def prepare(directory: Path, commit: str) -> None:
     released.unpack(directory, commit, ".")
     shutil.rmtree(directory / "tq")
     shutil.copytree(released.ROOT / "tq", directory / "tq")
+    private_names.restore(directory / "tq")
     (directory / "tq" / "revision.txt").write_text(revision() or "")  # The copy is outside the repository.
 
 

@@ -138,7 +138,7 @@ def test_result_comes_from_celerys_backend() -> None:
         assert request.keys == [f"celery-task-meta-{ID}"]
         if note is None:
             return m.ErrorReply(request.rid, to_wire(PermissionDenied("not for this key")))
-        return m.ReadNotesReply(request.rid, 1, [note])
+        return m.GetKeyValuesReply(request.rid, 1, [note])
 
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         info = client.get(bytes(16))

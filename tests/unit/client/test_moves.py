@@ -36,7 +36,7 @@ def start_move(rig: CoreRig) -> None:
 
 def publish(rig: CoreRig, data: bytes):
     """Start a request that is not safe to repeat."""
-    return rig.core.start(lambda rid: m.Tell(rid, [["topic", "key", data]]), None)
+    return rig.core.start(lambda rid: m.Publish(rid, [["topic", "key", data]]), None)
 
 
 @pytest.mark.parametrize(("brokers", "asks"), [("a:1", False), ("a:1,b:1", True)])
@@ -69,10 +69,10 @@ def test_move_waits_for_writes_and_keeps_their_order(rig: CoreRig) -> None:
     publish(rig, b"3")
     assert isinstance(rig.step(), Wait)
     assert rig.read() == []
-    rig.reply(m.TellReply(first.rid, 0))
+    rig.reply(m.PublishReply(first.rid, 0))
     rig.connect(features=[LEADER])
     assert rig.tried == ["a:1", "c:1"]
-    assert [request.words[0][2] for request in rig.read()] == [b"2", b"3"]
+    assert [request.messages[0][2] for request in rig.read()] == [b"2", b"3"]
     assert rig.core.last_index == 5
 
 
@@ -83,7 +83,7 @@ def test_slow_write_cancels_the_move(rig: CoreRig) -> None:
     publish(rig, b"2")
     rig.clock.advance_ms(DRAIN_MS)
     rig.step()
-    assert [request.words[0][2] for request in rig.read() if isinstance(request, m.Tell)] == [b"2"]
+    assert [request.messages[0][2] for request in rig.read() if isinstance(request, m.Publish)] == [b"2"]
     assert rig.closes == 0
 
 

@@ -119,7 +119,7 @@ def test_rejected_compensation_is_rendered(driver) -> None:
     driver.open_session(types=("echo", *Feature))
     driver.submit(1, 2)
     ((id, fence),) = driver.claim()
-    driver.execute(c.Remember([[id, fence, 0, b"row", encode(Spec(id_of(2), "refund", b"")), False]]))
+    driver.execute(c.StepsAppend([[id, fence, 0, b"row", encode(Spec(id_of(2), "refund", b"")), False]]))
     driver.fail(id, fence, permanent=True)
     _sentence, facts = queries.explain(driver.txn, id, driver.now_ms, None)
     assert facts["refused_undos"] == [[id_of(2), "refund", stored_text.ID_TAKEN().render()]]

@@ -93,7 +93,7 @@ def test_purge_mark_suppresses_the_notice_or_stays_for_the_worker(format_, expec
     d = Driver(format_=format_)
     key = "celery-purged-" + uuid5(NAMESPACE_OID, str(UUID(int=1))).hex  # Released clients write this key.
     d.submit(1, 2, **ASKS)
-    d.execute(c.NotesChange([[int(c.NoteAction.SET), key, b"", limits.DAY_MS]]))
+    d.execute(c.KeyValuesUpdate([[int(c.KeyValueAction.SET), key, b"", limits.DAY_MS]]))
     d.execute(c.Cancel([id_of(1), id_of(2)], 0))
     assert noticed(d) == expected
     assert (key_values.read(d.txn, key) is not None) == (1 in expected)

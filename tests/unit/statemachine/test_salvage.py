@@ -50,7 +50,7 @@ def intact():
     d.end(12)
     d.acquire(6, 2, use())
     d.add([21, 24], kept_for=id_of(20))
-    d.execute(c.Remember([[id_of(20), d.fences[20], 0, b"step", spec(30), True]]))
+    d.execute(c.StepsAppend([[id_of(20), d.fences[20], 0, b"step", spec(30), True]]))
     d.end(20, Outcome.WAIT, [[[id_of(21), True]], None, True])
     d.end(22, Outcome.WAIT, [[], None, True, [], ["go"]])
     d.end(23, Outcome.FOLLOW, [id_of(24), ""])

@@ -56,9 +56,9 @@ def test_retention_does_not_starve_other_commands_of_its_entry(d: Driver) -> Non
 
 
 def test_large_notes_expire_in_slices(d: Driver) -> None:
-    d.execute(c.NotesChange([[int(c.NoteAction.SET), key, HALF_A_SLICE, 5] for key in "abc"]))
+    d.execute(c.KeyValuesUpdate([[int(c.KeyValueAction.SET), key, HALF_A_SLICE, 5] for key in "abc"]))
     d.now_ms += 5
-    assert [d.execute(c.NotesExpire(500)) for _ in range(3)] == [2, 1, 0]
+    assert [d.execute(c.KeyValuesExpire(500)) for _ in range(3)] == [2, 1, 0]
 
 
 def test_large_tasks_of_a_fair_queue_become_due_in_slices(d: Driver) -> None:
@@ -82,7 +82,7 @@ def test_references_of_a_purged_task_are_deleted_in_slices(d: Driver, monkeypatc
     monkeypatch.setattr(record_ids, "read_ids", lambda _record, _format: [id_of(n) for n in range(2, 7)])
     d.submit(*range(1, 7))
     [grant] = d.claim()
-    d.execute(c.Remember([[*grant, 0, b"row", None, False]]))
+    d.execute(c.StepsAppend([[*grant, 0, b"row", None, False]]))
     d.complete(*grant)
     d.execute(c.Purge(d.new_operation_id(), [id_of(1)]))
     rows = [d.txn.count(Table.KEYS)]

@@ -195,7 +195,8 @@ async def test_driver_ticks_between_large_step_replies(nursery: trio.Nursery) ->
 
     core = Counting()
     nursery.start_soon(
-        a_shell(core)._serve_connection, OneRead([m.RememberReply(rid, 1, 1, [0] * STEP_BATCH_TASKS) for rid in (1, 2)])
+        a_shell(core)._serve_connection,
+        OneRead([m.AppendStepsReply(rid, 1, 1, [0] * STEP_BATCH_TASKS) for rid in (1, 2)]),
     )
     await trio.testing.wait_all_tasks_blocked()
     assert turns == [1, 2]

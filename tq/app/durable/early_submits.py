@@ -20,8 +20,7 @@ from tq.worker.context import AttemptContext
 
 def note_submission(context: AttemptContext, submission: EarlySubmission) -> None:
     """Note that the running task, which has no step history yet, has submitted tasks."""
-    # Despite its name, this method stores the submission.
-    context.has_submitted(submission)
+    context.add_early_submission(submission)
     if context.step_log is not None:
         record_early_submissions(context)
 

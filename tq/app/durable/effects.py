@@ -62,7 +62,7 @@ class Alarm:
         block = partial(side_state.virtual_sleep or step_log.context.wait_cancelled, seconds or 0)
         if seconds and side_state.has_virtual_clock:
             return Effect(block, partial(self._advance_clock, block))
-        return Effect(block, partial(self._asleep, seconds))
+        return Effect(block, partial(self._sleep_async, seconds))
 
     async def _advance_clock(self, block: Callable[[], object]) -> None:
         """Sleep in a simulation, on an event loop that a ``def`` task has started, whose timers use real time."""
@@ -71,7 +71,7 @@ class Alarm:
         if not self._event.is_set():
             block()
 
-    async def _asleep(self, seconds: float | None) -> None:
+    async def _sleep_async(self, seconds: float | None) -> None:
         """Sleep on trio or asyncio until ``ring`` is called or ``seconds`` elapse. None means no time limit."""
         library: Any = sys.modules[current_loop_library() or "asyncio"]
         event = self._event = library.Event()

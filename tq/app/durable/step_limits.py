@@ -82,13 +82,15 @@ class StepLimits:
             with self._requesting() as charge:
                 with waits.working():
                     until_ms = step_log.now_ms + waits.limit_patience_ms()
-                    yield from self._ask(charge, place, until_ms, is_idle=step_log.is_idle())
+                    yield from self._request_limits(charge, place, until_ms, is_idle=step_log.is_idle())
                 while self._charge is None:
                     yield from call.until_blocked()
                     # If the event loop has other waits, their watcher suspends the task after it has checked them.
                     if threading.get_ident() not in waits.watchers:
                         waits.suspend_if_idle()
-                    yield from self._ask(charge, place, step_log.now_ms + waits.next_check_ms(REQUEST_MS_MAX))
+                    yield from self._request_limits(
+                        charge, place, step_log.now_ms + waits.next_check_ms(REQUEST_MS_MAX)
+                    )
 
     def run_nested(self, function: Callable[[], Any]) -> Effects[Any]:
         """Call the function of a step that runs inside another step, and so can only wait in the worker."""
@@ -96,7 +98,7 @@ class StepLimits:
         while True:
             with self._requesting() as charge:
                 while self._charge is None:
-                    yield from self._ask(charge, place, step_log.now_ms + REQUEST_MS_MAX)
+                    yield from self._request_limits(charge, place, step_log.now_ms + REQUEST_MS_MAX)
             value = yield from self.run_try(Effect(function, function))
             if not isinstance(value, Paused):
                 return value
@@ -153,7 +155,7 @@ class StepLimits:
                 self._request.when_set(withdraw)
             raise
 
-    def _ask(self, charge: Charge, place: Place, until_ms: int, *, is_idle: bool = False) -> Effects[None]:
+    def _request_limits(self, charge: Charge, place: Place, until_ms: int, *, is_idle: bool = False) -> Effects[None]:
         """Ask the broker for a charge, and set ``_charge`` if it is granted by the monotonic time ``until_ms``.
 
         ``is_idle`` means that no other step is running. The broker then responds early if a grant is unlikely, so that

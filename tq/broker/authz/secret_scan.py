@@ -28,7 +28,7 @@ EXEMPT_MESSAGES: Final = frozenset(
         m.TaskResult,
         m.Progress,
         m.Checkpoint,
-        m.Remember,
+        m.AppendSteps,
         m.Heartbeat,
         m.GiveUp,
         m.Settle,

@@ -35,12 +35,12 @@ class KeyWaiter:
     """A read that is waiting until one of its keys is written."""
 
     requester: Requester
-    message: m.ReadNotes
+    message: m.GetKeyValues
     deadline: Deadline | None = None
 
 
 class KeyValueHandlers:
-    """The handlers that read and write the key-value store, whose entries the protocol calls "notes"."""
+    """The handlers that read and write the key-value store."""
 
     def __init__(self, replica: Replica, propose: Propose, deadlines: Deadlines) -> None:
         self._replica = replica
@@ -52,8 +52,8 @@ class KeyValueHandlers:
         self._waiter_count = 0
         self._watched_key_count = 0
 
-    @handles(m.ChangeNotes)
-    def change(self, requester: Requester, message: m.ChangeNotes) -> None:
+    @handles(m.UpdateKeyValues)
+    def change(self, requester: Requester, message: m.UpdateKeyValues) -> None:
         """Propose a batch of key-value writes, and reply with each write's result.
 
         A write may have a rank, an integer that keeps it from overwriting a value with a higher rank. The request lists
@@ -67,14 +67,14 @@ class KeyValueHandlers:
         size = sum(len(value) for _action, _key, value, *_ in items if isinstance(value, bytes))
         check_batch_bytes("items", size, "values")
         self._propose(
-            commands.NotesChange(items),
+            commands.KeyValuesUpdate(items),
             len(items),
             size + len(items) * ITEM_BYTES,
-            make_responder(requester, rid, lambda results, index: m.ChangeNotesReply(rid, index, results)),
+            make_responder(requester, rid, lambda results, index: m.UpdateKeyValuesReply(rid, index, results)),
         )
 
-    @handles(m.ReadNotes)
-    def read(self, requester: Requester, message: m.ReadNotes) -> None:
+    @handles(m.GetKeyValues)
+    def read(self, requester: Requester, message: m.GetKeyValues) -> None:
         """Handle a client's request for the values of some keys.
 
         The request is served once this node has applied the log up to ``min_index``, so that the values are recent
@@ -104,7 +104,7 @@ class KeyValueHandlers:
 
     # ---- waiting reads -----------------------------------------------------------------------------
 
-    def _reply_or_wait(self, requester: Requester, message: m.ReadNotes) -> None:
+    def _reply_or_wait(self, requester: Requester, message: m.GetKeyValues) -> None:
         """Respond to a key-value read now, or register it to wait up to ``wait_ms`` for a write to one of its keys.
 
         The read does not wait if a key was already written after the log index ``message.after``. Raise Backpressure if
@@ -171,13 +171,13 @@ class KeyValueHandlers:
             if not waiters:
                 del self._waiters_by_key[key]
 
-    def _reply(self, requester: Requester, message: m.ReadNotes, *, skip_limit: bool = False) -> None:
+    def _reply(self, requester: Requester, message: m.GetKeyValues, *, skip_limit: bool = False) -> None:
         """Send the values in chunks. With ``skip_limit``, do so even if too many large responses are in progress."""
         self._replica.chunked_replies.reply(
             requester, message.rid, self._read_values(requester, message), skip_limit=skip_limit
         )
 
-    def _read_values(self, requester: Requester, message: m.ReadNotes) -> Iterator[None]:
+    def _read_values(self, requester: Requester, message: m.GetKeyValues) -> Iterator[None]:
         """Send the values of the requested keys.
 
         If the values exceed ``BATCH_BYTES_MAX``, only the first ones are sent. The reply carries the log index at which
@@ -196,4 +196,4 @@ class KeyValueHandlers:
             if bytes_since_yield >= CHUNK_BYTES:
                 bytes_since_yield = 0
                 yield
-        requester.send(m.ReadNotesReply(message.rid, index, values))
+        requester.send(m.GetKeyValuesReply(message.rid, index, values))

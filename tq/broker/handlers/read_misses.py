@@ -37,7 +37,7 @@ IDENTIFYING_FILTERS: Final = ("id_prefix", "tag", "payload")
 """The filters with which a listing looks for particular tasks."""
 
 TaskRead = m.GetTask | m.WaitTask | m.ExplainTask | m.GroupMembers | m.GetValues | m.GetWorkflow
-Lookup = TaskRead | m.Crons | m.Jobs | m.Limits | m.Queues | m.GetStates | m.GetSteps | m.ListTasks | m.ReadNotes
+Lookup = TaskRead | m.Crons | m.Jobs | m.Limits | m.Queues | m.GetStates | m.GetSteps | m.ListTasks | m.GetKeyValues
 LOOKUPS: Final[tuple[type[m.Request], ...]] = get_args(Lookup)
 """The reads that can name an object."""
 
@@ -83,14 +83,14 @@ class ReadMisses:
 
         timeout = self._context.deadlines.call_later(HOLD_MS, lambda: finish(False))
         requester.on_close[rid] = timeout.cancel
-        self._ask_leader(timeout, finish)
+        self._query_leader(timeout, finish)
 
-    def _ask_leader(self, timeout: Deadline, finish: Callable[[bool], None]) -> None:
+    def _query_leader(self, timeout: Deadline, finish: Callable[[bool], None]) -> None:
         def on_result(error: TqError | None) -> None:
             if error is None:
                 finish(True)
             else:  # The leader may be changing.
-                self._context.deadlines.call_later(RETRY_MS, lambda: self._ask_leader(timeout, finish))
+                self._context.deadlines.call_later(RETRY_MS, lambda: self._query_leader(timeout, finish))
 
         if self._context.router.leader_state is LeaderState.LOST:
             finish(False)
@@ -142,7 +142,7 @@ class ReadMisses:
                 return workflow is None or not workflow.is_submitted
             case m.ListTasks():
                 return any(message.filter.get(field) is not None for field in IDENTIFYING_FILTERS)
-            case m.ReadNotes(wait_ms=0):  # A read that waits is woken by the write.
+            case m.GetKeyValues(wait_ms=0):  # A read that waits is woken by the write.
                 return not all(key_values.read(self._replica.txn, key) for key in message.keys)
         return False
 

@@ -17,7 +17,7 @@ WORKERS_MAX: Final = 100
 
 class _Loss(NamedTuple):
     worker: WorkerSession
-    heard_ms: int
+    seen_ms: int
     running: int
 
 
@@ -32,7 +32,7 @@ class LostWorkers:
     def record(self, session: bytes) -> None:
         """Record that a silent worker is about to lose a lease or its session."""
         worker, known = self._leases.sessions[session], self._losses.get(session)
-        if known is None or known.heard_ms != worker.last_seen_wall_ms:
+        if known is None or known.seen_ms != worker.last_seen_wall_ms:
             self._losses[session] = self._describe(session, worker)
             if len(self._losses) > WORKERS_MAX:
                 del self._losses[next(iter(self._losses))]
@@ -46,11 +46,11 @@ class LostWorkers:
         """Return the latest losses first. A worker whose session has made contact again is not lost."""
         sessions, cutoff_ms = self._leases.sessions.items(), self._clock.wall_ms() - REPORT_MS
         losses = {id: self._describe(id, worker) for id, worker in sessions if self.is_disconnected(worker)}
-        losses |= {id: loss for id, loss in self._losses.items() if loss.heard_ms == loss.worker.last_seen_wall_ms}
-        recent = [loss for loss in losses.values() if loss.heard_ms > cutoff_ms and _is_unexpected(loss)]
-        recent.sort(key=lambda loss: -loss.heard_ms)
+        losses |= {id: loss for id, loss in self._losses.items() if loss.seen_ms == loss.worker.last_seen_wall_ms}
+        recent = [loss for loss in losses.values() if loss.seen_ms > cutoff_ms and _is_unexpected(loss)]
+        recent.sort(key=lambda loss: -loss.seen_ms)
         return [
-            {"name": loss.worker.name, "heard_ms": loss.heard_ms, "running": loss.running}
+            {"name": loss.worker.name, "heard_ms": loss.seen_ms, "running": loss.running}
             for loss in recent[:WORKERS_MAX]
         ]
 

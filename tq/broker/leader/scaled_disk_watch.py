@@ -205,6 +205,6 @@ def _unwrap(command: Command) -> Command:
 
 
 def _adds_data(command: Command) -> bool:
-    if isinstance(command, c.NotesChange):
-        return any(item[0] != c.NoteAction.REMOVE for item in command.items)
+    if isinstance(command, c.KeyValuesUpdate):
+        return any(item[0] != c.KeyValueAction.REMOVE for item in command.items)
     return isinstance(command, ADDITIONS)

@@ -84,11 +84,11 @@ class BackupManager:
             )
         else:
             backup = self._backups[message.backup]
-        self._answer_replaced_request(backup)
+        self._respond_to_replaced_request(backup)
         backup.reader, backup.expires_ms = requester, now_ms + limits.BACKUP_KEEP_MS
         requester.on_close[backup] = lambda: self._on_reader_closed(backup, requester)
         backup.pending_request, backup.requested_ms = message, now_ms
-        self._answer(backup)
+        self._respond(backup)
 
     def tick(self) -> None:
         self.streams.tick()
@@ -98,7 +98,7 @@ class BackupManager:
                 continue
             if backup.failure is None:
                 self._advance(backup)
-            self._answer(backup)
+            self._respond(backup)
 
     def close(self) -> None:
         """Discard all backups at shutdown."""
@@ -161,7 +161,7 @@ class BackupManager:
         self._log.warning("backup failed", reason=reason)
         backup.failure = kind(f"cannot back up this node: {reason}. You can also use another node", retry_after=5)
 
-    def _answer(self, backup: Backup) -> None:
+    def _respond(self, backup: Backup) -> None:
         """Respond to the waiting request with its chunk, with a failure, or with a progress report that is due.
 
         Once the size is known, a request waits for its data without a limit, because an empty chunk ends the backup.
@@ -200,7 +200,7 @@ class BackupManager:
             reader.send_error(rid, BrokerUnavailable(failure.message))
             reader.send(m.GoAway("this node cannot create a backup, because its store is corrupt", address))
 
-    def _answer_replaced_request(self, backup: Backup) -> None:
+    def _respond_to_replaced_request(self, backup: Backup) -> None:
         """Respond to a waiting request that a newer one replaces, because every request must get a response."""
         request, reader = backup.pending_request, backup.reader
         if request is None or reader is None:

@@ -82,13 +82,13 @@ class PubSub:
         # The subscribers that have buffered messages. The one that polled most recently is last.
         self._with_backlog: OrderedDict[Subscriber, None] = OrderedDict()
         self._size = 0  # The total size of all buffered messages.
-        self._publish_queues: dict[Requester, deque[m.Tell]] = {}  # Each publisher's unfinished requests.
+        self._publish_queues: dict[Requester, deque[m.Publish]] = {}  # Each publisher's unfinished requests.
         # The total size of the messages in those requests.
         self._queued_bytes = 0
 
-    def publish(self, requester: Requester, message: m.Tell) -> None:
+    def publish(self, requester: Requester, message: m.Publish) -> None:
         """Queue a publish request. It gets its reply when all subscribers have been given the messages."""
-        size = sum(map(_message_size, message.words))  # ``words`` holds the messages to publish.
+        size = sum(map(_message_size, message.messages))
         # If nothing else is queued, even a request above the limit is accepted, because it could never succeed later.
         if self._publish_queues and self._queued_bytes + size > limits.PUBSUB_TOTAL_BYTES_MAX:
             raise Backpressure(
@@ -101,27 +101,27 @@ class PubSub:
             self._publish_queues[requester] = deque([message])
             self._chunked_replies.run_job(self._drain_publish_queue(requester))
 
-    @handles(m.Hear)
-    def poll(self, requester: Requester, message: m.Hear) -> None:
+    @handles(m.PollMessages)
+    def poll(self, requester: Requester, message: m.PollMessages) -> None:
         """Handle a subscriber's poll: reply with its buffered messages, or wait up to ``wait_ms`` for new ones.
 
-        ``message.ear`` is the subscriber's ID. Each poll lists all of the subscriber's topics, and so creates or
+        Each poll lists all of the subscriber's topics, and so creates or
         updates the subscription. A poll without topics unsubscribes. ``message.after`` is the sequence number of the
         last message received, so the messages up to that number are dropped from the buffer.
         """
         topics = tuple((topic, key) for topic, key in message.topics)
-        subscriber = self._subscribers.get(message.ear)
+        subscriber = self._subscribers.get(message.subscriber)
         if subscriber is not None:
             self._reply(subscriber)  # The new poll supersedes any waiting one.
             if subscriber.topics != topics:
                 self._remove_subscriber(subscriber)
         if not topics:
-            requester.send(m.HearReply(message.rid, message.after, []))
+            requester.send(m.PollMessagesReply(message.rid, message.after, []))
             return
         # Register a new subscriber, or register one again with its new topics and its buffered messages.
-        if message.ear not in self._subscribers:
+        if message.subscriber not in self._subscribers:
             subscriber = self._add_subscriber(
-                Subscriber(message.ear, topics, message.after)
+                Subscriber(message.subscriber, topics, message.after)
                 if subscriber is None
                 else attrs.evolve(subscriber, topics=topics)
             )
@@ -152,13 +152,13 @@ class PubSub:
     def _drain_publish_queue(self, requester: Requester) -> Iterator[None]:
         """Handle one client's queued publish requests in order, and reply to each with the number of deliveries.
 
-        A request's ``words`` are the messages to publish. This generator yields regularly, so that other work can run.
+        This generator yields regularly, so that other work can run.
         """
         queue = self._publish_queues[requester]
         while queue:
-            delivery_count = yield from self._publish(queue[0].words)
-            requester.send(m.TellReply(queue[0].rid, delivery_count))
-            self._queued_bytes -= sum(map(_message_size, queue.popleft().words))
+            delivery_count = yield from self._publish(queue[0].messages)
+            requester.send(m.PublishReply(queue[0].rid, delivery_count))
+            self._queued_bytes -= sum(map(_message_size, queue.popleft().messages))
         del self._publish_queues[requester]
 
     def _publish(self, items: Sequence[PubSubMessage]) -> Generator[None, None, int]:
@@ -270,7 +270,7 @@ class PubSub:
         self._await_next_poll(subscriber)
         items, size = _take_reply_batch(subscriber.messages)
         last_sent_sequence = subscriber.first_sequence + len(items) - 1
-        requester.send_items(m.HearReply(rid, last_sent_sequence, []), items)
+        requester.send_items(m.PollMessagesReply(rid, last_sent_sequence, []), items)
         return size
 
     def _await_next_poll(self, subscriber: Subscriber) -> None:

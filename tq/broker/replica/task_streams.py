@@ -64,7 +64,7 @@ class TaskStreams:
         self._reads: dict[StreamKey, dict[_Read, None]] = {}
         self._read_count = 0  # The total number of those requests.
 
-    def retain(self, message: m.Tell) -> None:
+    def retain(self, message: m.Publish) -> None:
         """Buffer the messages that are partial results of tasks, and respond to the clients that wait for them.
 
         A key that ends in ``SOURCE_KEY_SUFFIX`` marks a metadata message, whose ``Source`` identifies the producer of
@@ -72,7 +72,7 @@ class TaskStreams:
         """
         sources: dict[tuple[str, str], Source | None] = {}
         tasks_by_message_key: dict[tuple[str, str], StreamKey | None] = {}
-        for topic, message_key, data in message.words:  # ``words`` holds the published messages.
+        for topic, message_key, data in message.messages:
             if message_key.endswith(SOURCE_KEY_SUFFIX):
                 sources[topic, message_key.removesuffix(SOURCE_KEY_SUFFIX)] = Source.decode(data)
                 continue

@@ -101,12 +101,12 @@ class RejectedPeers:
         rejection = self.current().get(name)
         return rejection is None or rejection.reason != reason
 
-    def on_rejected(self, ident: Ident, reason: str, rival_heard_ms: int | None) -> None:
+    def on_rejected(self, ident: Ident, reason: str, rival_seen_ms: int | None) -> None:
         """Record that this node rejected a peer's connection, and detect whether two running nodes share the peer's
         node id.
 
         Args:
-            rival_heard_ms: when data last arrived on an accepted connection that has the same node id but another data
+            rival_seen_ms: when data last arrived on an accepted connection that has the same node id but another data
                 directory. None if there is no such connection.
         """
         self._last_reasons[ident.node_id] = reason
@@ -123,7 +123,7 @@ class RejectedPeers:
         rejection.ident, rejection.reason, rejection.last_ms = ident, reason, now_ms
         # Both nodes are running only if the other one has sent data since the first rejection. An open connection is
         # not enough, because it stays open for several seconds after a machine loses power.
-        rejection.is_duplicate |= rival_heard_ms is not None and rival_heard_ms > rejection.first_ms
+        rejection.is_duplicate |= rival_seen_ms is not None and rival_seen_ms > rejection.first_ms
 
     def on_accepted(self, ident: Ident) -> None:
         """Forget that a node was being rejected, now that a connection from it has been accepted."""

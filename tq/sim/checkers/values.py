@@ -100,7 +100,7 @@ def _find_writes(
     """Yield each write with its task ID, fencing token and record number, and whether it was reported as stale."""
     accepted = (ReportOutcome.APPLIED, ReportOutcome.ALREADY)
     for command, response in zip(commands, applied.responses, strict=True):
-        if not isinstance(command, c.ValuesSet | c.Remember) or not isinstance(response, list):
+        if not isinstance(command, c.ValuesSet | c.StepsAppend) or not isinstance(response, list):
             continue
         items: list[list[Any]] = command.items
         if isinstance(command, c.ValuesSet):

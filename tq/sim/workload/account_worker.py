@@ -95,7 +95,7 @@ class AccountWorker(SessionWorker[_Run]):
             self._report(run, Outcome.WAIT, [[], None, True, [], [SIGNAL_NAME]])
 
     def _store(self, run: _Run, row: bytes) -> None:
-        def on_reply(reply: m.RememberReply) -> None:
+        def on_reply(reply: m.AppendStepsReply) -> None:
             if isinstance(reply.items[0], int):
                 run.entries.append(_entry_of(row))
                 self._choose_request(run)
@@ -103,7 +103,7 @@ class AccountWorker(SessionWorker[_Run]):
                 del self.runs[run.fence]
 
         item = [run.id, run.fence, len(run.entries), row, None, True]
-        run.request = (on_reply, m.Remember, (self.session, [item]))
+        run.request = (on_reply, m.AppendSteps, (self.session, [item]))
 
     def _report(self, run: _Run, outcome: Outcome, body: Any) -> None:
         def on_reply(reply: m.ResultReply) -> None:

@@ -148,7 +148,7 @@ class StepGenerator:
 
         def on_reply(reply: Any) -> None:
             """An integer item means that the step is stored, and any other that the attempt has ended."""
-            if not isinstance(reply, m.RememberReply):
+            if not isinstance(reply, m.AppendStepsReply):
                 recorder.answered(history_key, error=from_wire(reply.error).code)
                 return
             # Remember the latest log time, from which the simulated worker computes the deadlines of its waits.
@@ -167,5 +167,5 @@ class StepGenerator:
         raw = raw.ljust(LARGE_BYTES, b".") if step.fence % 16 == 0 else raw
         spec = None if step.undo is None else encode(step.undo)
         self._worker.request(
-            on_reply, m.Remember, session, [[id, step.fence, step.number, raw, spec, step.is_progress]]
+            on_reply, m.AppendSteps, session, [[id, step.fence, step.number, raw, spec, step.is_progress]]
         )

@@ -101,4 +101,4 @@ class ValueWriter(SessionWorker[_Run]):
         # Some records take the number of a stored one, as if a replay had sent it again.
         number = run.record_count - 1 if run.record_count and self.chance(40) else run.record_count
         run.record_count = max(run.record_count, number + 1)
-        return m.Remember, (self.session, [[run.id, run.fence, number, record, None, True]])
+        return m.AppendSteps, (self.session, [[run.id, run.fence, number, record, None, True]])

@@ -1,6 +1,6 @@
 """The step log, which stores a durable task's steps so that a later attempt can replay them.
 
-The log is a sequence of records, numbered from 0 across all attempts. The REMEMBER command appends to it. Only the
+The log is a sequence of records, numbered from 0 across all attempts. The STEPS_APPEND command appends to it. Only the
 running attempt may write, and only the next record, so late or repeated writes change nothing. The records stay until
 the task is purged, whatever its final state.
 
@@ -43,7 +43,7 @@ from tq.model.reports import Rejection, ReportStatus, stale_status
 from tq.model.task_spec import ON_DONE, encode, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import values
-from tq.statemachine.commands import Remember
+from tq.statemachine.commands import StepsAppend
 from tq.statemachine.durable import awaited_children, history_reserve, mailbox, pause_record, references
 from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
 from tq.statemachine.log_formats import CLEANUP_FORMAT, DURABLE_FORMAT, HANDLED_CHILDREN_FORMAT, VALUES_FORMAT
@@ -105,7 +105,7 @@ TIME_BYTES: Final = 8  # The log time that precedes each record.
 _PLACEHOLDER_ID: Final = bytes(limits.ID_BYTES)  # Stands in for the previous undo during validation.
 
 
-def append_steps(ctx: ApplyContext, command: Remember) -> list[Any] | TqError:
+def append_steps(ctx: ApplyContext, command: StepsAppend) -> list[Any] | TqError:
     """Append the step records that running tasks sent. Return ``[log time, one response item per record]``.
 
     If the spec of any undo is invalid, nothing is stored and the error is returned.

@@ -1,8 +1,8 @@
 """The last log lines of attempts that timed out or crashed.
 
 A failed attempt's lines are part of the error that its worker reports. A timeout, a missed deadline and a crash are
-recorded by the broker instead, so the worker sends those lines separately. The leader stores them as a note
-(``key_values.py``), and this view joins them with the task's history.
+recorded by the broker instead, so the worker sends those lines separately. The leader stores them in the key-value
+store (``key_values.py``), and this view joins them with the task's history.
 
 Rejected: a command that writes them into the history. It would need a new log entry format, and the first timeout after
 an upgrade would then make a rollback impossible.
@@ -23,7 +23,7 @@ from tq.statemachine.tasks import task as t
 from tq.store.txn import ReadTxn
 
 KEEP_MS_MAX: Final = 7 * 86_400_000
-"""The leader removes the notes of a purged task. This limit also covers those that it misses, as during a failover."""
+"""The leader removes a purged task's entries. This limit also covers those that it misses, as during a failover."""
 
 _FENCE_LIST: Final = "fences"
 
@@ -35,7 +35,7 @@ _ERRORS_BY_OUTCOME: Final = {
 """The outcomes for which log lines are kept, because they have no traceback."""
 
 
-def note_key(id: bytes, fence: int | str) -> str:
+def entry_key(id: bytes, fence: int | str) -> str:
     """Return the key under which an attempt's last log lines are kept in the key-value store.
 
     The key is padded beyond the length that the protocol allows, so that no client can read or write it.
@@ -43,8 +43,8 @@ def note_key(id: bytes, fence: int | str) -> str:
     return f"last lines {id.hex()} {fence}".ljust(limits.KEY_CHARS_MAX + 1)
 
 
-def notes_for(txn: ReadTxn, id: bytes, fence: int, text: str) -> dict[str, bytes]:
-    """Return the entries to write to the key-value store (*notes*) for an attempt's last log lines (``text``).
+def build_entries(txn: ReadTxn, id: bytes, fence: int, text: str) -> dict[str, bytes]:
+    """Return the entries to write to the key-value store for an attempt's last log lines (``text``).
 
     The result is empty unless the attempt is running, timed out, crashed or reached its deadline. A second entry lists
     the fencing tokens of the task's attempts, so that the lines can be found and deleted after the task is purged.
@@ -59,16 +59,16 @@ def notes_for(txn: ReadTxn, id: bytes, fence: int, text: str) -> dict[str, bytes
     ):
         return {}
     fences = sorted({task.fence, *(row[history.ROW_FENCE] for row in rows)})
-    return {note_key(id, fence): text.encode(), note_key(id, _FENCE_LIST): cbor.dumps(fences)}
+    return {entry_key(id, fence): text.encode(), entry_key(id, _FENCE_LIST): cbor.dumps(fences)}
 
 
 def keys_of_purged(txn: ReadTxn, id: bytes) -> list[str]:
     """Return the key-value store keys that still hold the log lines of a purged task."""
-    note = key_values.read(txn, note_key(id, _FENCE_LIST))
-    if note is None:
+    entry = key_values.read(txn, entry_key(id, _FENCE_LIST))
+    if entry is None:
         return []
-    _log_index, encoded_fences = note
-    return [note_key(id, fence) for fence in (*cbor.loads(encoded_fences), _FENCE_LIST)]
+    _log_index, encoded_fences = entry
+    return [entry_key(id, fence) for fence in (*cbor.loads(encoded_fences), _FENCE_LIST)]
 
 
 def add_to_history(txn: ReadTxn, id: bytes, attempts: list[AttemptView]) -> None:
@@ -110,6 +110,6 @@ def add_to_error(txn: ReadTxn, task: t.Task, error: list[str] | None) -> list[st
 
 
 def _read_lines(txn: ReadTxn, id: bytes, outcome: str, fence: int) -> str | None:
-    note = key_values.read(txn, note_key(id, fence)) if outcome in _ERRORS_BY_OUTCOME else None
+    entry = key_values.read(txn, entry_key(id, fence)) if outcome in _ERRORS_BY_OUTCOME else None
     # The entry in the key-value store is (log index, value).
-    return None if note is None else note[1].decode()
+    return None if entry is None else entry[1].decode()

@@ -99,14 +99,14 @@ class LogChannel:
         self.reads.drop(lambda read: read.context.lost)
         for read, until_ms in list(self._awaited_until_ms.items()):
             if now_ms >= until_ms or read.context.cancelled:
-                self._answer(read, None)
+                self._respond(read, None)
 
     def _wait_ms(self, context: AttemptState) -> int:
         deadline_ms = None if context.deadline is None else context.deadline * 1000 - self._clock.wall_ms()
         shares_ms = [round(ms * READ_WAIT_SHARE) for ms in (context.timeout_ms, deadline_ms) if ms is not None]
         return min([READ_WAIT_MS, *shares_ms])
 
-    def _answer(self, read: LogRead, rows: list[list[Any]] | None) -> None:
+    def _respond(self, read: LogRead, rows: list[list[Any]] | None) -> None:
         self._awaited_until_ms.pop(read, None)
         read.done(rows)
 
@@ -144,7 +144,7 @@ class LogChannel:
 
     def on_read(self, reply: m.ValuesReply) -> None:
         for read in self.reads.acknowledge(reply.rid):
-            self._answer(read, reply.values)
+            self._respond(read, reply.values)
 
     def on_written(self, rid: int, statuses: list[ReportStatus]) -> None:
         for pending, status in zip(self.writes.acknowledge(rid), statuses, strict=False):
@@ -162,7 +162,7 @@ class LogChannel:
             tries_max = READ_TRIES_MAX if is_outage else 1
             if read := self.reads.on_rejected(rid, self._clock.monotonic_ms(), READ_RETRY_MS, tries_max):
                 self._warn(read.context, error.code, error.message)
-                self._answer(read, None)
+                self._respond(read, None)
             return False
         if is_outage:
             self.writes.requeue(rid)

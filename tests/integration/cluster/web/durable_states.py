@@ -22,7 +22,7 @@ def start_durable_task(web: WebServer, queue: str, row: bytes, outcome: Outcome,
         (grant,) = session.claim(1, wait=5)
         raw = UUID(id).bytes
         items = [[raw, grant.fence, n, data, None, False] for n, data in enumerate((step_record.START_ROW, row))]
-        wire.send(m.Remember(1, UUID(session.id).bytes, items))
+        wire.send(m.AppendSteps(1, UUID(session.id).bytes, items))
         assert wire.receive(1)[0].items == [0, 0]
         wire.send(m.TaskResult(2, UUID(session.id).bytes, [[raw, grant.fence, outcome, body]]))
         assert wire.receive(1)[0].items == [0]

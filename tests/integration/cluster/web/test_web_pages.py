@@ -205,7 +205,7 @@ def test_steps_are_shown_with_their_outcomes(page: Page, web: WebServer, queue: 
     ]
     items = [[UUID(id).bytes, int(grant["fence"]), index, row, None, False] for index, row in enumerate(rows)]
     with Wire(web.brokers) as wire:
-        wire.send(m.Remember(1, UUID(session).bytes, items))
+        wire.send(m.AppendSteps(1, UUID(session).bytes, items))
         assert wire.receive(1)[0].items == [0] * len(rows)
     page.set_viewport_size({"width": width, "height": 800})
     page.goto(f"/tasks/{id}")
@@ -347,7 +347,7 @@ def test_failed_compensation_is_retried_from_its_task(quiet_page: Page, quiet_we
         (grant,) = session.claim(1, wait=5)
         row = step_record.encode_begun(b"a" * 16, "charge", undo.bytes)
         spec = encode(TaskSpec("refund", b"", queue, id=str(undo)), undo.bytes)
-        wire.send(m.Remember(1, UUID(session.id).bytes, [[UUID(id).bytes, grant.fence, 0, row, spec, False]]))
+        wire.send(m.AppendSteps(1, UUID(session.id).bytes, [[UUID(id).bytes, grant.fence, 0, row, spec, False]]))
         assert wire.receive(1)[0].items == [0]
         client.cancel(id)
         session.cancelled(grant)

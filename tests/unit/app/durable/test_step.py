@@ -157,7 +157,7 @@ def test_all_submissions_before_the_first_step_are_recorded() -> None:
     def sell() -> None:
         for number in range(1_100):
             key = number.to_bytes(16)
-            current().has_submitted(("add", Fingerprint(key, key, {}, is_repeatable=True), [Submitted(key)]))
+            current().add_early_submission(("add", Fingerprint(key, key, {}, is_repeatable=True), [Submitted(key)]))
         charge_here("o")
 
     runs = DurableTaskRig(sell, loop="thread")

@@ -251,7 +251,7 @@ def test_retry_does_not_cascade_to_newer_work(holder, link):
     child = holder.submit_claimed(holder.child)
     other = holder.broker.client.submit("job", queue="shop").raw_id
     rows = [[child.raw_id, child.fence, 0, b"row", None, True]]
-    holder.request(lambda rid: m.Remember(rid, uuid.UUID(holder.session.id).bytes, rows), m.RememberReply)
+    holder.request(lambda rid: m.AppendSteps(rid, uuid.UUID(holder.session.id).bytes, rows), m.AppendStepsReply)
     outcome = [FOLLOW, [other, "result"]] if link == "delegate" else [WAIT, [[[other, True]], None, True]]
     holder.session.report_many([[child.raw_id, child.fence, *outcome]])
     holder.client.cancel(holder.child)
@@ -268,7 +268,7 @@ def test_compensation_waits_for_a_later_child_but_not_for_a_hidden_task(holder):
 
     def store(spec):
         items = [[grant.raw_id, grant.fence, 0, b"row", encode(spec), True]]
-        holder.request(lambda rid: m.Remember(rid, uuid.UUID(holder.session.id).bytes, items), m.RememberReply)
+        holder.request(lambda rid: m.AppendSteps(rid, uuid.UUID(holder.session.id).bytes, items), m.AppendStepsReply)
 
     with pytest.raises(PermissionDenied):
         store(undo._replace(queue="bank"))

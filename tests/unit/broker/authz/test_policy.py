@@ -96,7 +96,7 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.HoldUndos: [(SESSION, [[HIDDEN, True]]), (THEIR_SESSION, [])],
     m.CheckIdle: [(THEIR_SESSION,)],
     m.Checkpoint: [(SESSION, [[HIDDEN, 1, 1, b"data"]])],
-    m.Remember: [(SESSION, [[HIDDEN, 1, 0, b"row", None, False]])],
+    m.AppendSteps: [(SESSION, [[HIDDEN, 1, 0, b"row", None, False]])],
     m.ListDurable: [(), (None, "salaries", None, 1, None, True), ("paused",)],
     m.Resolve: [(AN_ID, [[HIDDEN, 0], [THEIR_DEAD, 0], [NOWHERE, 0]], "charge", "skip")],
     m.GetSteps: [(HIDDEN,), (THEIR_DEAD,)],
@@ -145,11 +145,11 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
         (b"c" * 16, "nightly", change, more)
         for change, more in (("pause", {}), ("resume", {}), ("run", {}), ("remove", {}))
     ],
-    m.Tell: [([["salaries", "", b"hello"]],), ([["mail", "", b"hello"]],)],
+    m.Publish: [([["salaries", "", b"hello"]],), ([["mail", "", b"hello"]],)],
     m.ReadStream: [("salaries", HIDDEN)],
-    m.Hear: [(b"e" * 16, [["salaries", None]], 0, 0)],
-    m.ChangeNotes: [([[0, "salaries", b"value", 1_000]],)],
-    m.ReadNotes: [(["salaries"],)],
+    m.PollMessages: [(b"e" * 16, [["salaries", None]], 0, 0)],
+    m.UpdateKeyValues: [([[0, "salaries", b"value", 1_000]],)],
+    m.GetKeyValues: [(["salaries"],)],
 }
 TAKEN: dict[type[m.Message], Sequence[Fields]] = {
     m.SubmitTask: [
@@ -222,7 +222,7 @@ class Cluster:
         admin.call(m.SetCron, b"c%015d" % number, CRONS[number], "set", {"plan": THEIR_PLAN})
         admin.call(m.DeclareCrons, self.theirs, [["tasks.clean", THEIR_PLAN]])
         admin.call(m.BeginJob, b"%d their job 0000" % number, "cancel", {"queue": "salaries", "tag": "none"})
-        admin.call(m.ChangeNotes, [[0, "salaries" + "!" * number, b"value", 10_000_000]])
+        admin.call(m.UpdateKeyValues, [[0, "salaries" + "!" * number, b"value", 10_000_000]])
 
     def _link(self, count: int) -> None:
         parents = tuple([(task_id(51 + 10 * number), ON_DONE) for number in range(count)])
@@ -260,7 +260,7 @@ class Cluster:
             [row for row in admin.call(m.Crons).crons if row["queue"] == "salaries"],
             [row for row in admin.call(m.Jobs).jobs if row["filter"]["queue"] == "salaries"],
             [row for row in admin.call(m.Workers).workers if "salaries" in row["queues"]],
-            admin.call(m.ReadNotes, ["salaries"]).notes,
+            admin.call(m.GetKeyValues, ["salaries"]).values,
         )
 
 

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.broker.authn.guarded import make_key
 from tests.unit.broker.authz.restricted import OTHER, VISIBLE, Both
 from tests.unit.broker.rig import task, task_id
-from tq.auth.permissions import note_prefix
+from tq.auth.permissions import key_value_prefix
 from tq.broker.leader.services import incremental
 from tq.errors import Backpressure, Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
 from tq.model.enums import PROMISE_SCHEMA_HEADER, SubmitOutcome
@@ -173,9 +173,9 @@ def test_running_a_task_again_under_a_hidden_id_is_a_conflict(both: Both) -> Non
 def test_key_can_use_only_its_own_key_value_prefix(both: Both) -> None:
     operator = both.rig.connect_with_key(make_key(both.admin, "bob", "operate", seed=2, queues=["mail"]))
     viewer = both.rig.connect_with_key(make_key(both.admin, "eve", "read", seed=3))
-    own, other = note_prefix("bob") + "1", note_prefix("ana") + "1"
-    operator.call(m.ChangeNotes, [[0, own, b"value", 60_000]])
-    assert operator.call(m.ReadNotes, [own]).notes == [b"value"]
-    for peer, names in ((operator, [own, other]), (both.ana, [own]), (viewer, [note_prefix("eve") + "1"])):
+    own, other = key_value_prefix("bob") + "1", key_value_prefix("ana") + "1"
+    operator.call(m.UpdateKeyValues, [[0, own, b"value", 60_000]])
+    assert operator.call(m.GetKeyValues, [own]).values == [b"value"]
+    for peer, names in ((operator, [own, other]), (both.ana, [own]), (viewer, [key_value_prefix("eve") + "1"])):
         with pytest.raises(PermissionDenied):
-            peer.call(m.ChangeNotes, [[0, name, b"value", 60_000] for name in names])
+            peer.call(m.UpdateKeyValues, [[0, name, b"value", 60_000] for name in names])

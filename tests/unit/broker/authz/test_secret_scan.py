@@ -33,8 +33,8 @@ PLACES: list[tuple[type[m.Message], Any]] = [
     (m.RegisterWorker, (b"s" * 16, KEY.text, ["work"], ["mail"])),
     (m.RegisterWorker, (b"s" * 16, "w", ["work"], [KEY.text])),
     (m.DrainWorker, (KEY.text,)),
-    (m.ChangeNotes, ([[0, KEY.text, b"value", 1_000]],)),
-    (m.Tell, ([[KEY.text, "", b"hello"]],)),
+    (m.UpdateKeyValues, ([[0, KEY.text, b"value", 1_000]],)),
+    (m.Publish, ([[KEY.text, "", b"hello"]],)),
     (m.SubmitTask, ([task(1)], True, [[b"g" * 16, KEY.text, None, [task_id(1)], []]])),
 ]
 

@@ -92,7 +92,7 @@ def test_dry_run_counts_the_compensations_of_a_cancel(rig: BrokerRig) -> None:
     peer = connect_with_task(rig)
     session = peer.register(types=("work", Feature.STEPS))
     (grant,) = peer.claim(session, 1)
-    peer.call(m.Remember, session, [[task_id(1), grant[3], n, b"", task(10 + n), False] for n in range(3)])
+    peer.call(m.AppendSteps, session, [[task_id(1), grant[3], n, b"", task(10 + n), False] for n in range(3)])
     assert [peer.call(m.DryRun, verb, {}, undos=True).undos for verb in ("cancel", "retry")] == [3, 0]
     assert peer.call(m.DryRun, "cancel", {}).undos == 0, "clients of 0.2.0 reject a reply with more fields"
 

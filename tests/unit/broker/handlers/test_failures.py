@@ -100,7 +100,7 @@ def test_tasks_are_counted_as_compensated_once_their_compensation_starts():
     session = peer.register(types=("work", *Feature))
     peer.submit(task(1, retry=Retry(attempts_max=1)))
     (grant,) = peer.claim(session, 1)
-    peer.call(m.Remember, session, [[id_of(grant), grant[3], 0, b"row", task(2, "refund"), False]])
+    peer.call(m.AppendSteps, session, [[id_of(grant), grant[3], 0, b"row", task(2, "refund"), False]])
     peer.report(session, failed(grant, permanent=False))
     assert peer.call(m.Failures, True).failures[0]["compensated"] == 0
     peer.call(m.CancelTask, [task_id(1)], 0)

@@ -11,7 +11,7 @@ from tq.errors import TqError
 from tq.model.task_spec import Retry
 from tq.protocol import messages as m
 from tq.statemachine import key_values
-from tq.statemachine.views.last_log_lines import note_key
+from tq.statemachine.views.last_log_lines import entry_key
 
 ID = task_id(1)
 
@@ -62,7 +62,7 @@ def test_completed_attempt_shows_no_lines() -> None:
 def test_clients_cannot_read_the_lines_as_key_values() -> None:
     _rig, peer, _session, grant = running()
     with pytest.raises(TqError):
-        peer.call(m.ReadNotes, [note_key(ID, grant[3])])
+        peer.call(m.GetKeyValues, [entry_key(ID, grant[3])])
 
 
 def test_purge_removes_the_lines_of_every_attempt() -> None:

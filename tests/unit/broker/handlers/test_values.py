@@ -27,7 +27,9 @@ class Attempt:
 
     def record(self, row_number, number, name, data):
         row = step_record.with_extras(step_record.encode_set(bytes(16), name), value=[number, name, "t", data])
-        (status,) = self.peer.call(m.Remember, self.session, [[ID, self.grant[3], row_number, row, None, False]]).items
+        (status,) = self.peer.call(
+            m.AppendSteps, self.session, [[ID, self.grant[3], row_number, row, None, False]]
+        ).items
         return status
 
     def read(self):

@@ -40,12 +40,12 @@ def test_step_records_are_included_in_the_next_grant(rig):
     session = peer.register(types=("work", Feature.STEPS))
     (grant,) = peer.claim(session, 1)
     items = [[task_id(1), grant[3], 0, b"one", None, False], [task_id(9), 5, 0, b"x", None, False]]
-    reply = peer.call(m.Remember, session, items)
+    reply = peer.call(m.AppendSteps, session, items)
     assert reply.items == [0, [2, None]]
     rig.lose_power()
     rig.start()
     peer = rig.connect()
-    assert peer.call(m.Remember, session, items).items == [1, [2, None]]
+    assert peer.call(m.AppendSteps, session, items).items == [1, [2, None]]
     assert peer.report(session, release(grant)) == [0]
     (again,) = peer.claim(session, 2)
     assert again[9][1:] == [[[reply.time_ms, b"one"]], None]
@@ -125,7 +125,7 @@ def test_report_with_many_restarts_is_spread_over_several_entries(rig):
     session = peer.register(types=("work", *Feature))
     grants = peer.claim(session, 1, 3)
     for n, grant in enumerate(grants, 1):
-        peer.call(m.Remember, session, [[task_id(n), grant[3], 0, bytes(limits.SLICE_BYTES_MAX // 2), None, False]])
+        peer.call(m.AppendSteps, session, [[task_id(n), grant[3], 0, bytes(limits.SLICE_BYTES_MAX // 2), None, False]])
     items = [[task_id(n), grant[3], int(Outcome.CONTINUE), ["text/plain", b""]] for n, grant in enumerate(grants, 1)]
     index = rig.broker.replica.applied_index
     assert peer.report(session, *items[:2], [task_id(9), 5, *items[0][2:]], items[2]) == [0, 0, [2, None], 0]

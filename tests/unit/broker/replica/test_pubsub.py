@@ -22,16 +22,16 @@ def rig() -> BrokerRig:
 def listen(
     peer: Peer, after: int = 0, wait_ms: int = 30_000, subscriber: bytes = SUBSCRIBER, topics=(("news", None),)
 ) -> int:
-    return peer.ask(m.Hear, subscriber, [list(topic) for topic in topics], after, wait_ms)
+    return peer.ask(m.PollMessages, subscriber, [list(topic) for topic in topics], after, wait_ms)
 
 
 def received(peer: Peer, rid: int) -> tuple[int, list[str]]:
     reply = peer.reply(rid)
-    return reply.last, [data.decode() for _topic, _key, data in reply.words]
+    return reply.last, [data.decode() for _topic, _key, data in reply.messages]
 
 
 def publish(peer: Peer, *expected_text: str, topic: str = "news", key: str = "") -> int:
-    return peer.call(m.Tell, [[topic, key, word.encode()] for word in expected_text]).reached
+    return peer.call(m.Publish, [[topic, key, word.encode()] for word in expected_text]).reached
 
 
 def test_waiting_poll_gets_a_message_immediately(rig):
@@ -149,7 +149,7 @@ def test_large_fanout_blocks_no_client(rig):
     for n in range(600):
         listen(hosts[n % 4], subscriber=b"%016d" % n)
     publisher, other = rig.connect(), rig.connect()
-    rid = publisher.ask(m.Tell, many_messages(300))
+    rid = publisher.ask(m.Publish, many_messages(300))
     publisher.serve()
     waiting, costs = other.ask(m.Ping), []
     other.serve()
@@ -170,9 +170,9 @@ def test_publisher_order_is_kept_without_blocking_others(rig, monkeypatch):
     host, publisher, other = (rig.connect() for _ in range(3))
     for n in range(20):
         host.reply(listen(host, subscriber=b"%016d" % n, wait_ms=0))
-    first, second = publisher.ask(m.Tell, many_messages(2)), publisher.ask(m.Tell, [["news", "", b"last"]])
+    first, second = publisher.ask(m.Publish, many_messages(2)), publisher.ask(m.Publish, [["news", "", b"last"]])
     publisher.serve()
-    third = other.ask(m.Tell, [["other news", "", b""]])
+    third = other.ask(m.Publish, [["other news", "", b""]])
     other.serve()
     other.connection.flush()
     other.take()
@@ -190,7 +190,7 @@ def test_publish_backlog_is_limited(rig, monkeypatch):
     host, publisher = rig.connect(), rig.connect()
     for n in range(20):
         host.reply(listen(host, subscriber=b"%016d" % n, wait_ms=0))
-    rids = [publisher.ask(m.Tell, many_messages(30)) for _ in range(2)]
+    rids = [publisher.ask(m.Publish, many_messages(30)) for _ in range(2)]
     assert isinstance(publisher.error(rids[1]), Backpressure)
     assert publisher.reply(rids[0]).reached == 600
     assert publish(publisher, "again") == 20

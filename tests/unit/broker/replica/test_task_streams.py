@@ -31,7 +31,7 @@ def peer(rig: BrokerRig) -> Peer:
 def send(peer: Peer, *parts: bytes, task: int = 1, source: Source | None = None, queue: str = "default") -> None:
     key = str(uuid.UUID(bytes=task_id(task)))
     header = [] if source is None else [[queue, key + SOURCE_KEY_SUFFIX, source.encode()]]
-    peer.call(m.Tell, [*header, *([queue, key, part] for part in parts)])
+    peer.call(m.Publish, [*header, *([queue, key, part] for part in parts)])
 
 
 def read(peer: Peer, after: int | None, task: int = 1) -> m.ReadStreamReply:

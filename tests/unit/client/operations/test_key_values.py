@@ -13,13 +13,13 @@ from tq.protocol import messages as m
 
 
 def test_ranks_are_dropped_for_an_older_cluster() -> None:
-    requests: list[m.ChangeNotes] = []
+    requests: list[m.UpdateKeyValues] = []
 
     def answer(request: Any) -> m.Message:
         requests.append(request)
         if request.ranks is not None:
             return m.ErrorReply(request.rid, to_wire(Unsupported("CHANGE_NOTES has 3 fields: this broker knows 2")))
-        return m.ChangeNotesReply(request.rid, 1, [0, 1])
+        return m.UpdateKeyValuesReply(request.rid, 1, [0, 1])
 
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         assert client.update_key_values([("set", "a", b"x", 60, 3), ("remove", "b", None, 0)]) == [0, 1]

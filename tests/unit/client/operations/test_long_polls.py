@@ -16,7 +16,9 @@ def start_poll(late_ms):
     clock = VirtualClock()
     operations = BaseOperations(None, clock, SeededRandom(1), TIMEOUT_MS)
     deadline_ms = operations.deadline_ms(None) + WAIT_MS
-    poll = operations.long_poll(lambda rid: m.Hear(rid, b"s" * 16, [], 0, WAIT_MS), m.HearReply, deadline_ms)
+    poll = operations.long_poll(
+        lambda rid: m.PollMessages(rid, b"s" * 16, [], 0, WAIT_MS), m.PollMessagesReply, deadline_ms
+    )
     assert next(poll).make_request(1).wait_ms == WAIT_MS
     clock.advance_ms(TIMEOUT_MS + WAIT_MS + late_ms)
     return poll, clock
@@ -32,7 +34,7 @@ def test_paused_poll_returns_the_current_state():
     poll, clock = start_poll(late_ms=60_000)
     request = poll.throw(BrokerUnavailable("no response"))
     assert (request.make_request(2).wait_ms, request.deadline_ms) == (0, clock.monotonic_ms() + TIMEOUT_MS)
-    reply = m.HearReply(2, 7, [])
+    reply = m.PollMessagesReply(2, 7, [])
     with pytest.raises(StopIteration) as end:
         poll.send(reply)
     assert end.value.value is reply

@@ -28,7 +28,7 @@ def running_saga(queues=()):
     (children,) = cleanup_rows.encode_children([id_of(CHILD)])
     undo = encode(Spec(id_of(UNDO), "echo", b"", order_key="k"))
     rows = [(cleanup_rows.START_ROW, None), (b"step", undo), (cleanup_rows.restrict(children, queues), None)]
-    d.execute(c.Remember([[id, fence, number, *row, False] for number, row in enumerate(rows)]))
+    d.execute(c.StepsAppend([[id, fence, number, *row, False] for number, row in enumerate(rows)]))
     return d, fence
 
 
@@ -76,7 +76,7 @@ def test_explanation_does_not_reveal_hidden_tasks():
 
 @pytest.mark.parametrize(("row", "is_raised"), [(step_record.START_ROW, False), (cleanup_rows.START_ROW, True)])
 def test_only_the_option_asks_for_the_new_format(row, is_raised):
-    command = c.Remember([[id_of(SAGA), 1, 0, row, None, False]])
+    command = c.StepsAppend([[id_of(SAGA), 1, 0, row, None, False]])
     assert command.format < CLEANUP_FORMAT
     assert (command.preferred_format == CLEANUP_FORMAT) == is_raised
 
@@ -115,7 +115,7 @@ def test_retry_continues_if_a_cancelled_child_was_purged():
     d.submit(SAGA)
     ((id, fence),) = d.claim()
     rows = [cleanup_rows.START_ROW, *cleanup_rows.encode_children([id_of(CHILD)])]
-    d.execute(c.Remember([[id, fence, number, row, None, False] for number, row in enumerate(rows)]))
+    d.execute(c.StepsAppend([[id, fence, number, row, None, False] for number, row in enumerate(rows)]))
     d.submit(CHILD)
     d.fail(id, fence, permanent=True)
     ((_state, error),) = d.execute(c.Purge(d.new_operation_id(), [id_of(CHILD)]))

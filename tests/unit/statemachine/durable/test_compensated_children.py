@@ -27,7 +27,7 @@ def running_child(format_, step_id=CHILD):
     headers = ((STEP_HEADER, str(uuid.UUID(bytes=id_of(step_id)))),)
     undo = encode(Spec(id_of(UNDO), "echo", b"", headers=headers, depends_on=((id_of(CHILD), ON_DONE),)))
     rows = [(cleanup_rows.START_ROW, None), (b"begun", undo)]
-    d.execute(c.Remember([[id, fence, number, *row, False] for number, row in enumerate(rows)]))
+    d.execute(c.StepsAppend([[id, fence, number, *row, False] for number, row in enumerate(rows)]))
     d.execute(c.SubmitChildren([encode(Spec(id_of(CHILD), "echo", b""))], parent=id))
     ((_child, child_fence),) = d.claim()
     return d, fence, child_fence

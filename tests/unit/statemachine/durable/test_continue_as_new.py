@@ -29,7 +29,7 @@ def run_with_step(d: Driver, **fields: Any) -> tuple[bytes, int]:
     """Start task 1, and store a step that has a compensation."""
     d.submit(1, **fields)
     ((id, fence),) = d.claim()
-    d.execute(c.Remember([[id, fence, 0, b"row", encode(Spec(id_of(9), "echo", b"")), False]]))
+    d.execute(c.StepsAppend([[id, fence, 0, b"row", encode(Spec(id_of(9), "echo", b"")), False]]))
     return id, fence
 
 

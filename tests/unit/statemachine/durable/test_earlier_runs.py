@@ -36,7 +36,7 @@ class Loop(Driver):
         self.rows = 0
 
     def record(self, row: bytes) -> None:
-        assert self.execute(c.Remember([[TASK, self.fence, self.rows, row, None, False]]))[1] == [0]
+        assert self.execute(c.StepsAppend([[TASK, self.fence, self.rows, row, None, False]]))[1] == [0]
         self.rows += 1
 
     def request(self, *ids: bytes, **fields: Any) -> None:

@@ -34,7 +34,7 @@ def start(**fields: Any) -> tuple[Driver, int]:
     d.open_session(types=("echo", *Feature))
     d.submit(1, **fields)
     ((_id, fence),) = d.claim()
-    d.execute(c.Remember([[TASK, fence, n, row, None, False] for n, row in enumerate((START_ROW, CHARGE_ROW))]))
+    d.execute(c.StepsAppend([[TASK, fence, n, row, None, False] for n, row in enumerate((START_ROW, CHARGE_ROW))]))
     return d, fence
 
 
@@ -86,7 +86,7 @@ def test_pause_ends_when_a_try_gets_further(progress: str) -> None:
     d = start_paused()
     fence = start_try(d)
     if progress == "step":
-        d.execute(c.Remember([[TASK, fence, 2, CHARGE_ROW, None, False]]))
+        d.execute(c.StepsAppend([[TASK, fence, 2, CHARGE_ROW, None, False]]))
     elif progress == "wait":
         d.report(TASK, fence, Outcome.WAIT, [[], d.now_ms + 1_000, True])
     else:
@@ -157,13 +157,13 @@ def test_durable_history_is_not_granted_to_old_workers() -> None:
 
 
 def test_only_durable_rows_need_the_new_format() -> None:
-    formats = [c.Remember([[TASK, 1, 0, row, None, False]]).format for row in (START_ROW, CHARGE_ROW, b"")]
+    formats = [c.StepsAppend([[TASK, 1, 0, row, None, False]]).format for row in (START_ROW, CHARGE_ROW, b"")]
     assert formats == [DURABLE_FORMAT, 4, 4]
 
 
 def test_submission_by_a_plain_task_does_not_raise_the_format() -> None:
     row = encode_tasks(b"k" * 16, "child", [id_of(2)])
-    assert c.Remember([[TASK, 1, 0, row, None, False]]).preferred_format == 4
+    assert c.StepsAppend([[TASK, 1, 0, row, None, False]]).preferred_format == 4
 
 
 @pytest.mark.parametrize(

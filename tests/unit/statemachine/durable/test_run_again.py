@@ -31,7 +31,7 @@ def ended(how: str, *undos: int, **fields: Any) -> Driver:
     ((id, fence),) = d.claim()
     for n, undo in enumerate(undos):
         spec = encode(Spec(id_of(undo), "echo", b"")) if undo else None
-        d.execute(c.Remember([[id, fence, n, b"row %d" % n, spec, False]]))
+        d.execute(c.StepsAppend([[id, fence, n, b"row %d" % n, spec, False]]))
         d.now_ms += 1_000
     d.complete(id, fence) if how == "completed" else d.fail(id, fence, permanent=how == "for good")
     return d
@@ -70,7 +70,7 @@ def test_rerun_continues_after_copied_steps() -> None:
     assert (seen["state"], seen["payload"]) == ("pending", b"p")
     assert seen["headers"] == {"x": "y", RUN_AGAIN_HEADER: str(UUID(bytes=id_of(1)))}
     ((id, fence),) = d.claim()
-    assert d.execute(c.Remember([[id, fence, 2, b"new", None, False]]))[1] == [0]
+    assert d.execute(c.StepsAppend([[id, fence, 2, b"new", None, False]]))[1] == [0]
     d.execute(c.Purge(d.new_operation_id(), [id_of(1)]))
     assert len(remembered(d, 2)) == 3, "the old one may leave"
 

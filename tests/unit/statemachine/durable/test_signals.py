@@ -44,7 +44,7 @@ def unread(d: Driver, n: int, name: str = "pay") -> list[bytes]:
 
 def receive(d: Driver, id: bytes, fence: int, row: int, number: int) -> Any:
     record = signal_record.encode(b"k", "pay", 0, "", b"", "pay", number)
-    return d.execute(c.Remember([[id, fence, row, record, None, False]]))[1][0]
+    return d.execute(c.StepsAppend([[id, fence, row, record, None, False]]))[1][0]
 
 
 def test_signal_stays_until_the_current_attempt_records_it(d: Driver) -> None:

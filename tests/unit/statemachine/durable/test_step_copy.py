@@ -29,7 +29,7 @@ def rerun(rows: list[bytes], numbers: list[int], format_: int = FORMAT) -> Drive
     d.open_session(types=("echo", *Feature))
     d.submit(1)
     ((id, fence),) = d.claim()
-    d.execute(c.Remember([[id, fence, number, row, None, False] for number, row in enumerate(rows)]))
+    d.execute(c.StepsAppend([[id, fence, number, row, None, False] for number, row in enumerate(rows)]))
     d.complete(id, fence)
     d.execute(c.RunAgain(id_of(2), id, numbers))
     return d
@@ -51,7 +51,7 @@ def copy_slice(d: Driver) -> bool:
 def test_history_is_complete_while_it_is_copied() -> None:
     d = rerun(ROWS, [0, 1, 3, 4, 5])
     ((id, fence),) = d.claim()
-    d.execute(c.Remember([[id, fence, 5, b"new", None, False]]))
+    d.execute(c.StepsAppend([[id, fence, 5, b"new", None, False]]))
     expected = [*ROWS[:2], *ROWS[3:], b"new"]
     for stored_count in (3, 5, 6):
         assert (read_rows(d), count_stored(d)) == (expected, stored_count)

@@ -31,7 +31,7 @@ def running(*types: str) -> tuple[Driver, int]:
 
 def remember(d: Driver, fence: int, first: int, *rows: bytes, undo: bytes | None = None) -> list[Any]:
     items: list[list[object]] = [[id_of(1), fence, first + n, row, undo, False] for n, row in enumerate(rows)]
-    _time_ms, answers = d.execute(c.Remember(items))
+    _time_ms, answers = d.execute(c.StepsAppend(items))
     return list(answers)
 
 
@@ -72,7 +72,7 @@ def test_only_progress_resets_the_attempt_count(has_progressed: bool, attempt: i
     d.now_ms += limits.HOUR_MS
     d.advance(c.Timer.DUE)
     [(id, fence)] = d.claim()
-    assert d.execute(c.Remember([[id, fence, 0, b"a", None, has_progressed]]))[1] == [APPLIED]
+    assert d.execute(c.StepsAppend([[id, fence, 0, b"a", None, has_progressed]]))[1] == [APPLIED]
     assert d.view(1)["attempt"] == attempt
 
 
@@ -91,7 +91,7 @@ def test_invalid_undo_rejects_whole_append() -> None:
     d, fence = running()
     for wrong in (b"nonsense", encode(Spec(id_of(90), "undo", b"", debounce=("k", 1, 0)))):
         items: list[list[object]] = [[id_of(1), fence, n, b"", undo, False] for n, undo in enumerate([None, wrong])]
-        assert isinstance(d.execute(c.Remember(items)), InvalidRequest)
+        assert isinstance(d.execute(c.StepsAppend(items)), InvalidRequest)
     assert queries.read_steps(d.txn, id_of(1), b"") == ([], None)
 
 
@@ -126,7 +126,7 @@ def test_claim_reads_few_large_step_logs() -> None:
     d.submit(*range(20))
     row = bytes(limits.GRANT_INPUTS_BYTES_MAX // 4)
     for id, fence in d.claim(20):
-        d.execute(c.Remember([[id, fence, number, row, None, False] for number in range(2)]))
+        d.execute(c.StepsAppend([[id, fence, number, row, None, False] for number in range(2)]))
         d.report(id, fence, Outcome.RELEASE)
     answer: Any = d.execute(c.Claim(SESSION, d.index, [], 20))
     txn = Reads(d.txn)

@@ -339,7 +339,7 @@ def test_retry_overtakes_the_cancellation_of_a_child() -> None:
     d.submit(1)
     ((id, fence),) = d.claim()
     d.submit(2)
-    d.execute(c.Remember([[id, fence, 0, b"row", None, True]]))
+    d.execute(c.StepsAppend([[id, fence, 0, b"row", None, True]]))
     d.report(id, fence, Outcome.WAIT, [[[id_of(2), True]], None, True])
     d.apply(c.Cancel([id], 0), c.Retry(d.new_operation_id(), [id]))
     assert (d.state(1), d.state(2)) == ("pending", "pending")

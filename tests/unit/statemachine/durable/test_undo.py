@@ -27,7 +27,7 @@ def running(*undos: int, **fields: Any) -> tuple[Driver, int]:
     d.submit(1, **fields)
     ((id, fence),) = d.claim()
     specs = [encode(Spec(id_of(n), "echo", b"")) if n else None for n in undos]
-    _time_ms, answers = d.execute(c.Remember([[id, fence, n, b"row", undo, False] for n, undo in enumerate(specs)]))
+    _time_ms, answers = d.execute(c.StepsAppend([[id, fence, n, b"row", undo, False] for n, undo in enumerate(specs)]))
     assert answers == [0] * len(undos)
     return d, fence
 
@@ -59,7 +59,7 @@ def test_undo_waits_for_its_running_step() -> None:
     d.submit(2)
     ((_id, other),) = d.claim()
     undo = encode(Spec(id_of(10), "echo", b"", depends_on=((id_of(2), ON_DONE), (id_of(3), ON_DONE))))
-    d.execute(c.Remember([[id_of(1), fence, 0, b"row", undo, False]]))
+    d.execute(c.StepsAppend([[id_of(1), fence, 0, b"row", undo, False]]))
     d.report(id_of(1), fence, Outcome.WAIT, [[[id_of(2), True]], None, True])
     d.execute(c.Cancel([id_of(1)], 10_000))
     assert (d.state(1), d.state(2), d.state(10), d.claim()) == ("cancelled", "running", "waiting", [])
@@ -249,7 +249,7 @@ def test_rejected_undo_is_reported_and_skipped(monkeypatch: pytest.MonkeyPatch, 
 def test_full_name_table_blocks_undos(monkeypatch: pytest.MonkeyPatch) -> None:
     d, fence = running(10)
     undo = encode(Spec(id_of(11), "new", b""))
-    d.execute(c.Remember([[id_of(1), fence, 1, b"row", undo, False]]))
+    d.execute(c.StepsAppend([[id_of(1), fence, 1, b"row", undo, False]]))
     monkeypatch.setattr(limits, "NAMES_MAX", 1)
     d.fail(id_of(1), fence, permanent=True)
     assert existing(d, 10, 11) == []
@@ -287,7 +287,7 @@ def test_children_are_cancelled_before_undo_waits(monkeypatch: pytest.MonkeyPatc
     d, fence = running()
     d.submit(2, 3, 4)
     undos = [encode(Spec(id_of(8 + n), "echo", b"", depends_on=((id_of(n), ON_DONE),))) for n in (2, 3, 4)]
-    d.execute(c.Remember([[id_of(1), fence, n, b"row", undo, False] for n, undo in enumerate(undos)]))
+    d.execute(c.StepsAppend([[id_of(1), fence, n, b"row", undo, False] for n, undo in enumerate(undos)]))
     d.report(id_of(1), fence, Outcome.WAIT, [[[id_of(n), True] for n in (2, 3, 4)], None, True])
     d.execute(c.Cancel([id_of(1)], 0))
     while queries.has_workflow_work(d.txn):
@@ -302,7 +302,7 @@ def test_deduplicated_undo_keeps_its_position(monkeypatch: pytest.MonkeyPatch, s
     d, fence = running(10)
     d.submit(20, unique=("ana", UNIQUE_PENDING), delay_ms=1_000)
     undo = encode(Spec(id_of(11), "echo", b"", unique=("ana", UNIQUE_PENDING)))
-    d.execute(c.Remember([[id_of(1), fence, 1, b"row", undo, False]]))
+    d.execute(c.StepsAppend([[id_of(1), fence, 1, b"row", undo, False]]))
     d.fail(id_of(1), fence, permanent=True)
     while queries.has_workflow_work(d.txn):
         d.execute(c.DependentsStep())
@@ -330,7 +330,7 @@ def test_undo_specs_are_read_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     d.open_session(types=("echo", *Feature))
     d.submit(1, 2, 3, payload=bytes(600), timeout_ms=5_000, retry=ONCE)
     undo = encode(Spec(id_of(10), "echo", b""))
-    d.execute(c.Remember([[id, fence, 0, b"row", undo, False] for id, fence in d.claim(3)]))
+    d.execute(c.StepsAppend([[id, fence, 0, b"row", undo, False] for id, fence in d.claim(3)]))
     d.now_ms += 5_000
     assert [d.advance(Timer.TIMEOUT), d.advance(Timer.TIMEOUT)] == [2, 1]
 
@@ -357,7 +357,7 @@ def test_cancel_after_a_crash_delays_undo_from_format_6(format_: int) -> None:
     d.open_session(types=("echo", *Feature))
     d.submit(1)
     ((id, fence),) = d.claim()
-    d.execute(c.Remember([[id, fence, 0, b"row", encode(Spec(id_of(10), "echo", b"")), False]]))
+    d.execute(c.StepsAppend([[id, fence, 0, b"row", encode(Spec(id_of(10), "echo", b"")), False]]))
     d.execute(c.LeasesExpire([[id, fence]]))
     d.execute(c.Cancel([id], 0))
     assert existing(d, 10) == ([10] if format_ == 5 else [])

@@ -450,7 +450,7 @@ def test_every_command_that_carries_a_task_with_limits_declares_their_format():
         c.SubmitScoped([spec]),
         c.SubmitGroups([spec], []),
         c.Signal(id_of(2), spec, "note", "", b""),
-        c.Remember([[id_of(2), 1, 0, b"", spec, False]]),
+        c.StepsAppend([[id_of(2), 1, 0, b"", spec, False]]),
         c.CronSet(id_of(2), "nightly", {"task": spec}, "me"),
     ]
     assert {command.format for command in commands} == {LIMITS_FORMAT}

@@ -59,7 +59,7 @@ def test_size_is_that_of_spec_result_attempts_and_steps(d: Driver, is_set_first:
     d.complete(*plain, bytes(3_000))
     d.report(*released, Outcome.RELEASE)
     d.complete(*d.claim()[0])
-    d.execute(c.Remember([[*durable, 0, bytes(7_000), None, False]]))
+    d.execute(c.StepsAppend([[*durable, 0, bytes(7_000), None, False]]))
     d.complete(*durable)
     d.execute(c.FinishedBytesSet(limits.MIB))
     assert enforce(d, 2) == [1, 2, 3]

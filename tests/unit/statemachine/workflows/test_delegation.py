@@ -387,7 +387,7 @@ def test_retry_does_not_resume_a_compensated_delegate() -> None:
     d = Driver()
     set_up_delegation(d)
     ((id, fence),) = d.claim()
-    d.execute(c.Remember([[id, fence, 0, b"row", encode(Spec(id_of(9), "undo", b"")), False]]))
+    d.execute(c.StepsAppend([[id, fence, 0, b"row", encode(Spec(id_of(9), "undo", b"")), False]]))
     d.fail(id, fence, permanent=True)
     d.fail(*d.claim()[0], permanent=True)
     d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))

@@ -72,8 +72,8 @@ class Rig:
         for request in self.channel.take_messages(iter(range(1, 100)).__next__, bytes(16), 0):
             if isinstance(request, m.Checkpoint):
                 self.channel.on_checkpoint_reply(request.rid, [0] * len(request.items))
-            elif isinstance(request, m.Remember):
-                self.channel.on_steps_stored(m.RememberReply(request.rid, 1, 1, [0] * len(request.items)))
+            elif isinstance(request, m.AppendSteps):
+                self.channel.on_steps_stored(m.AppendStepsReply(request.rid, 1, 1, [0] * len(request.items)))
 
     def on_finished(self, attempt: RunningAttempt, outcome: Any) -> None:
         self.answer_requests()  # A worker does this whenever an attempt finishes.
@@ -105,7 +105,7 @@ def rig() -> Iterator[Rig]:
         if isinstance(request, m.SubmitTask):
             return reply_created(request)
         received.put(request)
-        return m.TellReply(request.rid, 0)
+        return m.PublishReply(request.rid, 0)
 
     async def serve() -> None:
         rig.channel.supports_steps = True

@@ -14,7 +14,7 @@ from tq.broker.core.periodic import Propose
 from tq.errors import Backpressure, NotLeader, TqError
 from tq.statemachine import key_values
 from tq.statemachine.apply import StateMachine
-from tq.statemachine.commands import Command, DependentsStep, FinishedBytesSet, FormatUpgrade, JobStep, NotesExpire
+from tq.statemachine.commands import Command, DependentsStep, FinishedBytesSet, FormatUpgrade, JobStep, KeyValuesExpire
 from tq.statemachine.log_formats import FORMAT, WORKFLOW_RULES_FORMAT
 from tq.statemachine.settings import Settings
 from tq.statemachine.views import queries
@@ -84,10 +84,10 @@ def next_dependents_step(txn: ReadTxn) -> DependentsStep | None:
     return DependentsStep() if queries.has_workflow_work(txn) else None
 
 
-def next_key_value_expiry(txn: ReadTxn, now_ms: int) -> NotesExpire | None:
-    """Return a command that deletes expired key-value entries ("notes"), if any have expired at log time ``now_ms``."""
+def next_key_value_expiry(txn: ReadTxn, now_ms: int) -> KeyValuesExpire | None:
+    """Return a command that deletes expired key-value entries, if any have expired at log time ``now_ms``."""
     expiry_ms = key_values.next_expiry_ms(txn)
-    return NotesExpire(limits.ADVANCE_SLICE_TASKS) if expiry_ms is not None and expiry_ms <= now_ms else None
+    return KeyValuesExpire(limits.ADVANCE_SLICE_TASKS) if expiry_ms is not None and expiry_ms <= now_ms else None
 
 
 def next_size_limit(machine: StateMachine, own: Settings, gate: FormatGate) -> FinishedBytesSet | None:

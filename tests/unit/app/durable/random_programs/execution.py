@@ -177,7 +177,7 @@ class Execution:
         crash = "before" if context.cancelled else self._count_write()
         if crash != "before":
             items: Any = [[TASK_ID, context.fence, index, *row] for index, row in enumerate(rows, number)]
-            time_ms, statuses = self._broker.execute(c.Remember(items))
+            time_ms, statuses = self._broker.execute(c.StepsAppend(items))
             for (row, _undo, _has_progressed), status in zip(rows, statuses, strict=True):
                 if status == ReportOutcome.APPLIED:
                     self._on_stored(row)
