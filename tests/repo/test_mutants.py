@@ -10,12 +10,11 @@ import pytest
 from tests.support.suites import function_id
 from tests.tools.mutants import suites
 from tests.tools.mutants.__main__ import run
-from tests.tools.mutants.catalog import MUTANTS, PACKAGE_TESTS
+from tests.tools.mutants.catalog import MIXED_RESULTS, MUTANTS, PACKAGE_TESTS
 from tests.tools.mutants.plant import Change, Mutant, mutate
 from tests.tools.mutants.suites import ROOT, read_caught
-from tests.tools.torture import mutants as torture
 
-CHANGES = {mutant.name: mutant.changes for mutant in MUTANTS} | {one.name: one.edits for one in torture.MUTANTS}
+CHANGES = {mutant.name: mutant.changes for mutant in (*MUTANTS, MIXED_RESULTS)}
 SAMPLE_TESTS = """
 from sample import QUORUM
 def test_quorum(): assert QUORUM == 2

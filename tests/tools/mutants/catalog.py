@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.support.suites import function_id
 from tests.tools.mutants import cluster, durable_state, raft, steps
-from tests.tools.mutants.plant import Mutant
+from tests.tools.mutants.plant import Change, Mutant
 from tests.tools.mutants.suites import Suite, Tests, single_test
 
 MUTANTS: dict[Mutant, tuple[Suite, ...]] = {
@@ -16,6 +16,17 @@ MUTANTS: dict[Mutant, tuple[Suite, ...]] = {
     **dict.fromkeys(steps.MUTANTS, steps.SUITES),
     **dict.fromkeys(durable_state.MUTANTS, durable_state.SUITES),
 }
+MIXED_RESULTS = Mutant(
+    "every task in a batch gets the first task's result",
+    (
+        Change(
+            "tq/statemachine/attempts/report.py",
+            "result_rows.append((id, result_prefix + dumps_bytes(result)))",
+            "result_rows.append((id, result_rows[0][1] if result_rows else result_prefix + dumps_bytes(result)))",
+        ),
+    ),
+)
+"""The mutation with which a release test shows that the torture test can fail."""
 RANDOM_SUITE = 1
 """The index of the randomized suite in a mutation's suites."""
 PACKAGE_TESTS = {

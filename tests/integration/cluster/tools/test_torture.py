@@ -13,7 +13,9 @@ import pytest
 from tests.integration.cluster.processes import ROOT
 from tests.support.fault_injection.machine import skip_reason
 from tests.system.hosts import network
-from tests.tools.torture import mutants
+from tests.tools.mutants.catalog import MIXED_RESULTS
+from tests.tools.mutants.plant import planted
+from tests.tools.mutants.suites import sources
 from tests.tools.torture.run import Report, torture
 from tq.bench.processes import Sandbox
 
@@ -48,9 +50,12 @@ def test_nothing_is_lost_under_kills_and_pauses(sandbox: Sandbox) -> None:
 @pytest.mark.release
 @pytest.mark.timeout(300)
 def test_run_fails_if_tasks_get_the_wrong_results(tmp_path: Path) -> None:
-    [mutant] = [mutant for mutant in mutants.MUTANTS if mutant.name == "results-mixed"]
-    status, output = mutants.run(mutant, 10, tmp_path)
-    assert status == 1, output
+    argv = [sys.executable, "-m", "tests.tools.torture", "--minutes=0.17", "--seed=1", "--nodes=1", "--fixed-members"]
+    with sources() as copy, planted(copy, MIXED_RESULTS.name, MIXED_RESULTS.changes):
+        environ = {**os.environ, "PYTHONPATH": str(copy), "TMPDIR": str(tmp_path), "TQ_TORTURE_DRAIN_SECONDS": "60"}
+        process = subprocess.run(argv, cwd=copy, env=environ, capture_output=True, text=True, check=False)
+    output = process.stdout + process.stderr
+    assert process.returncode == 1, output
     assert "BREACH outcome" in output
 
 
