@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tq.portability.mounts import find_durability_risk, find_file_system, is_remote
 from tq.system import LOCK_NAME, RealClock, RealDisk, RealRandom
-from tq.system.mounts import find_durability_risk, find_file_system, is_remote
 
 
 def test_monotonic_time_never_decreases() -> None:
@@ -186,7 +186,7 @@ def test_gvisor_disk_is_not_remote() -> None:
 def test_new_remote_data_directory_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mounts = tmp_path / "mounts"
     mounts.write_text(f"22 1 0:1 / / rw - ext4 none rw\n23 22 0:2 / {tmp_path.resolve()} rw - nfs4 a:/ rw\n")
-    monkeypatch.setattr("tq.system.mounts.MOUNTS", str(mounts))
+    monkeypatch.setattr("tq.portability.mounts.MOUNTS", str(mounts))
     data = str(tmp_path / "data")
     with pytest.raises(OSError, match="of type nfs4"):
         RealDisk(data).lock()

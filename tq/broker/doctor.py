@@ -37,7 +37,7 @@ from tq.store.lmdb_reader import StoreReader, open_reader
 from tq.store.lmdb_store import LmdbStore, recover_file
 from tq.store.store import STORE_DIRECTORY
 from tq.system import LOCK_NAME, Clock, RealDisk
-from tq.system.queue_directory import USERS_LOCK, QueueDirectory
+from tq.util.queue_directory import USERS_LOCK, QueueDirectory
 
 SYNC_SAMPLES: Final = 100
 SYNC_FILE: Final = "checkup.tmp"

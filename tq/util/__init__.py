@@ -1,4 +1,4 @@
-"""Helpers that depend only on the standard library and on tq's limits.
+"""Code that several packages share, and that needs no task or protocol type.
 
 There is no entry point, so start with the module that is named after your subject.
 """

@@ -13,7 +13,7 @@ from tests.integration.cluster.embedded.queues import WAIT_S, find_brokers, unti
 from tests.integration.cluster.processes import Process, Sandbox, eventually
 from tests.integration.upgrade import released
 from tests.integration.upgrade.versions import HERE
-from tq.system.queue_directory import QueueDirectory
+from tq.util.queue_directory import QueueDirectory
 from tq.version import VERSION
 
 RELEASES = released.RELEASES[released.RELEASES.index(released.ELEVENTH) :]

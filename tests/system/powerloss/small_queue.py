@@ -25,7 +25,7 @@ from tq import App, Client, DiskFull, Retry, TqError, current, step
 from tq.client.specs import TaskSpec
 from tq.limits import KIB, MIB
 from tq.system import LOCK_NAME
-from tq.system.queue_directory import SOCKET
+from tq.util.queue_directory import SOCKET
 from tq.worker.core import UPDATE_RETRY_EVENT
 
 QUEUE = Path("disk/queue")

@@ -6,25 +6,37 @@ The aliases exist only in the copy of tq that those tests run. Empty the table a
 from __future__ import annotations
 
 from pathlib import Path
+from textwrap import dedent
 
-ALIASES = {
-    "protocol/messages/__init__.py": """
-        Remember, RememberReply = AppendSteps, AppendStepsReply
-        Tell, TellReply = Publish, PublishReply
-        Hear, HearReply = PollMessages, PollMessagesReply
-        ChangeNotes, ChangeNotesReply = UpdateKeyValues, UpdateKeyValuesReply
-        ReadNotes, ReadNotesReply = GetKeyValues, GetKeyValuesReply
-        Publish.words = property(lambda message: message.messages)
+ADDITIONS = {
+    "_old_paths.txt": """
+        tq.system.mounts tq.portability.mounts
+        tq.system.queue_directory tq.util.queue_directory
+    """,
+    # The codec registers every class in `messages`, so the aliases must be created after that.
+    "protocol/codec.py": """
+        for old, new in dict(
+            Remember="AppendSteps",
+            Tell="Publish",
+            Hear="PollMessages",
+            ChangeNotes="UpdateKeyValues",
+            ReadNotes="GetKeyValues",
+        ).items():
+            setattr(messages, old, getattr(messages, new))
+            setattr(messages, f"{old}Reply", getattr(messages, f"{new}Reply"))
+        messages.Publish.words = property(lambda message: message.messages)
     """,
     "statemachine/commands/__init__.py": """
         Remember, NotesChange, NotesExpire, NoteAction = StepsAppend, KeyValuesUpdate, KeyValuesExpire, KeyValueAction
     """,
-    "worker/attempts/state.py": "AttemptState.has_submitted = AttemptState.add_early_submission",
+    "worker/attempts/state.py": """
+        AttemptState.has_submitted = AttemptState.add_early_submission
+    """,
 }
 """The lines to append to each file of the package."""
 
 
 def restore(package: Path) -> None:
-    for path, lines in ALIASES.items():
+    for path, lines in ADDITIONS.items():
         with (package / path).open("a", encoding="utf-8") as file:
-            file.writelines(f"{line.strip()}\n" for line in lines.strip().splitlines())
+            file.write(dedent(lines).lstrip())

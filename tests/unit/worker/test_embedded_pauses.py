@@ -9,7 +9,7 @@ import pytest
 from tq.broker.embedded.worker_files import check_worker_files
 from tq.broker.leader.leases import LeaseTable
 from tq.sim.clock import VirtualClock
-from tq.system.queue_directory import QueueDirectory
+from tq.util.queue_directory import QueueDirectory
 from tq.worker.embedded.pauses import PauseDetector
 from tq.worker.embedded.presence import Presence
 

@@ -1,4 +1,4 @@
 """The broker of an embedded queue. Start with ``main.py``.
 
-``tq/system/queue_directory.py`` describes how it is started and stopped.
+``tq/util/queue_directory.py`` describes how it is started and stopped.
 """

@@ -13,8 +13,8 @@ import structlog
 from tq.broker.broker import Broker
 from tq.statemachine.format_version import FORMATS
 from tq.system import Clock
-from tq.system.queue_directory import RECORD, BrokerRecord, QueueDirectory
 from tq.util import atomic_write
+from tq.util.queue_directory import RECORD, BrokerRecord, QueueDirectory
 from tq.version import VERSION
 
 PATHS_MAX: Final = 16

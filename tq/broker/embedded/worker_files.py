@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 
 from tq.broker.leader.leases import LeaseTable
-from tq.system.queue_directory import IS_DEBUGGED, IS_DRAINING, WORKERS, QueueDirectory
+from tq.util.queue_directory import IS_DEBUGGED, IS_DRAINING, WORKERS, QueueDirectory
 
 
 def check_worker_files(directory: QueueDirectory, leases: LeaseTable) -> None:

@@ -180,7 +180,7 @@ def _open_embedded_queue(brokers: str | None, *, has_visitor_key: bool) -> str |
     from tq.net.embedded.foreign_queue import forbid_on_foreign_queue
     from tq.net.embedded.shared_broker import block_on, get_broker
     from tq.protocol.addresses import is_embedded, parse
-    from tq.system.queue_directory import ADMIN_KEY
+    from tq.util.queue_directory import ADMIN_KEY
 
     if not is_embedded(address := parse(brokers or brokers_default())[0][0]):
         return None

@@ -38,7 +38,7 @@ def choose_node(config: Path | None, address: str | None, environ: Mapping[str, 
     from tq.config import load
     from tq.net.embedded.directory import resolve_queue
     from tq.protocol.addresses import is_embedded
-    from tq.system.queue_directory import BrokerRecord
+    from tq.util.queue_directory import BrokerRecord
 
     if config is not None and address is not None:
         fail("--config and --brokers both select a data directory. Pass only one of them", EXIT_USAGE)
@@ -59,7 +59,7 @@ def choose_node(config: Path | None, address: str | None, environ: Mapping[str, 
 @contextmanager
 def exclude_applications(data_dir: str) -> Iterator[None]:
     """If the directory is an embedded queue, exit if it is in use, and make new users wait until the block ends."""
-    from tq.system.queue_directory import USERS_LOCK, QueueDirectory
+    from tq.util.queue_directory import USERS_LOCK, QueueDirectory
 
     if not os.access(os.path.join(data_dir, USERS_LOCK), os.W_OK):  # The command reports an inaccessible directory.
         yield

@@ -65,7 +65,7 @@ def as_owner(folder: str) -> Iterator[None]:
 
 
 def _find_other_owner(folder: str) -> _Owner | None:
-    from tq.system.queue_directory import IDENTITY, USERS_LOCK
+    from tq.util.queue_directory import IDENTITY, USERS_LOCK
 
     if os.geteuid() == 0:
         for name in (".", IDENTITY, USERS_LOCK):  # A volume can belong to root although the broker's files do not.

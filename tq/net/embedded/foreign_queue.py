@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from tq import portability
 from tq.errors import ConfigError
 from tq.protocol.addresses import EMBEDDED, is_embedded
-from tq.system.queue_directory import IDENTITY, SOCKET, USERS_LOCK
+from tq.util.queue_directory import IDENTITY, SOCKET, USERS_LOCK
 from tq.util.shell_quote import command
 
 QUEUES_MAX: Final = 1_000

@@ -9,7 +9,7 @@ from typing import Final
 
 from tq import portability
 from tq.errors import ConfigError
-from tq.system.queue_directory import IS_DEBUGGED, IS_DRAINING, WORKERS, FileLock, QueueDirectory
+from tq.util.queue_directory import IS_DEBUGGED, IS_DRAINING, WORKERS, FileLock, QueueDirectory
 from tq.worker.process_state.debugger import has_debugger
 
 ATTEMPTS_MAX: Final = 100

@@ -31,7 +31,7 @@ import attrs
 
 from tq.runtime.frames import argument_of, frames_from, module_of, thread_frame
 from tq.runtime.lock_waits import instruction_of
-from tq.runtime.running_task import scheduled_variables
+from tq.runtime.task_variables import scheduled_variables
 from tq.system import Clock
 from tq.worker.context import CURRENT, AttemptContext
 from tq.worker.executors import invoke

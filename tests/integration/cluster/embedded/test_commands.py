@@ -15,7 +15,7 @@ from tests.integration.cluster.embedded.queues import WAIT_S, find_brokers, unti
 from tests.integration.cluster.processes import eventually, tq, tq_within
 from tests.support.embedded_host import create_worker
 from tq import App, NotFound, Retry
-from tq.system.queue_directory import QueueDirectory
+from tq.util.queue_directory import QueueDirectory
 
 RETENTION = {"TQ_RETENTION__FINISHED_KEEP_MS": "2592000000"}
 

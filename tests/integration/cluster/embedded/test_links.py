@@ -21,8 +21,8 @@ from tq.net.embedded.shared_broker import SharedBroker, block_on
 from tq.store.lmdb_intake import LmdbIntake
 from tq.store.lmdb_store import LmdbStore
 from tq.system import RealClock, RealDisk
-from tq.system.queue_directory import QueueDirectory
 from tq.util.atomic_write import replace, replace_data_file
+from tq.util.queue_directory import QueueDirectory
 from tq.worker.embedded.presence import Presence
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="acting as other users needs root")

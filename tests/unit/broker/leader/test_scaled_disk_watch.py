@@ -23,7 +23,7 @@ from tq.statemachine.durable import step_log
 from tq.store.lmdb_store import LmdbStore
 from tq.store.tables import Table
 from tq.system import LOCK_NAME, RealDisk
-from tq.system.queue_directory import RECORD, USERS_LOCK, BrokerRecord
+from tq.util.queue_directory import RECORD, USERS_LOCK, BrokerRecord
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from tests.integration.cluster.embedded.queues import WAIT_S, find_brokers, unti
 from tests.integration.cluster.processes import Process, Sandbox, eventually, find_free_ports
 from tests.support.programs import program
 from tq import App, Client
-from tq.system.queue_directory import SOCKET, WORKERS
+from tq.util.queue_directory import SOCKET, WORKERS
 
 BIN = Path(os.environ.get("HOSTS_BIN") or Path(sys.executable).parent)
 """The programs of the hosts' environment. ``make test-hosts`` selects one that contains tq's wheel."""

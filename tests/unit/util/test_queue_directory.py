@@ -2,7 +2,7 @@ import json
 
 import pytest
 
-from tq.system.queue_directory import BrokerRecord, QueueDirectory
+from tq.util.queue_directory import BrokerRecord, QueueDirectory
 
 RECORD = BrokerRecord("1.2.3", {"TQ_LOG__LEVEL": "info"}, 12, 3, 4, ["/srv/queue"])
 
