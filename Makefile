@@ -161,7 +161,7 @@ mutants: $(INSTALLED)  ## break a copy of the code with each mutation, and requi
 bench: $(INSTALLED_TQ)  ## run the benchmarks once [NODES=3]
 	$(BIN)/tq bench --nodes $(NODES)
 
-bench-docs: $(INSTALLED)  ## measure the capacity and the steady state, and update the performance page and the README [PART=capacity or steady] [ROUNDS=5]
+bench-docs: $(INSTALLED)  ## measure tq, and update the figures in the manual and the README [PART=capacity, steady or targets] [ROUNDS=5]
 	$(BIN)/python -m tests.tools.performance $(PART) $(if $(ROUNDS),--rounds $(ROUNDS))
 
 bench-peers:  ## compare tq with other systems and update the documentation [PART=backlog, loopback, zones, tasks, asyncio, workflows, steps, embedded, map, startup or calls] [ROUNDS=5]; needs redis-server, rabbitmq-server, cc, PostgreSQL, npm

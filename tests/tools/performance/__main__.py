@@ -1,6 +1,6 @@
-"""Measures the capacity curve and the steady state, and updates the performance page and the README.
+"""Measures the capacity curve, the steady state and the targets, and updates the manual and the README.
 
-Run it with ``make bench-docs`` on an idle machine. Five rounds take about 15 minutes.
+Run it with ``make bench-docs`` on an idle machine. With five rounds, it takes about half an hour.
 """
 
 from __future__ import annotations
@@ -8,17 +8,18 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterable
 from functools import partial
+from pathlib import Path
 
-from tests.tools.peers.common import PERFORMANCE_PAGE
-from tests.tools.performance import capacity, chart, readme, steady
+from tests.tools.peers.common import BENCHMARKS_PAGE, PERFORMANCE_PAGE
+from tests.tools.performance import capacity, chart, readme, steady, targets
 from tests.tools.performance.common import describe_run
 from tq.bench import report
 from tq.bench.processes import interrupt_on_sigterm
 
 
-def write_table(name: str, lines: Iterable[str]) -> None:
+def write_table(name: str, lines: Iterable[str], page: Path = PERFORMANCE_PAGE) -> None:
     markers = f"<!-- {name}: begin (written by make bench-docs) -->", f"<!-- {name}: end -->"
-    report.write_between(PERFORMANCE_PAGE, "\n".join(lines), *markers)
+    report.write_between(page, "\n".join(lines), *markers)
 
 
 def publish_capacity(round_count: int) -> None:
@@ -37,7 +38,13 @@ def publish_steady_state(round_count: int) -> None:
     write_table("steady", [*steady.format_table(steady.measure(round_count)), *footer])
 
 
-PARTS = {"capacity": publish_capacity, "steady": publish_steady_state}
+def publish_targets(_round_count: int) -> None:
+    """Run each scenario once, as ``tq bench`` does."""
+    footer = describe_run(1)
+    write_table("targets", [*targets.format_table(targets.measure()), *footer], BENCHMARKS_PAGE)
+
+
+PARTS = {"capacity": publish_capacity, "steady": publish_steady_state, "targets": publish_targets}
 
 
 def main() -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from tq.bench import host_info
 from tq.bench.measurements import format_figure
+from tq.util.quantities import pluralize
 
 CLUSTERS = {"One node": 1, "Three nodes": 3}
 SECONDS = 3.0
@@ -17,7 +18,7 @@ SECONDS = 3.0
 
 def describe_run(round_count: int) -> list[str]:
     hardware, _load, software, disk = _inspect_host().format_lines()
-    return ["", f"{round_count} rounds · {hardware} · {disk} ·", software]
+    return ["", f"{pluralize(round_count, 'round')} · {hardware} · {disk} ·", software]
 
 
 def describe_run_briefly(round_count: int, *versions: str) -> list[str]:
