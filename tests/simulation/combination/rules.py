@@ -100,7 +100,7 @@ RULES = [
         Differs(("handle.outcome", "same task")),
         "reference/lifecycle.md#unique-keys",
     ),
-    Rule("step:failing plain-task", Differs(("error.cause",)), "reference/durable.md#steps-in-a-plain-task"),
+    Rule("step:failing plain-task", Differs(("error.cause",)), "reference/editions.md#steps-in-a-plain-task"),
     Rule("value:recorded plain-task", Differs(("value unchanged",)), "durable/task-output.md#rules-for-stored-values"),
     Rule("now plain-task", Differs(("now",)), "durable/waits.md#the-current-time"),
     Rule("patched pause:run-new", Differs(("patched",)), "durable/deploying.md#versioning"),
