@@ -1,32 +1,26 @@
-"""Finds the signatures of the decorators' wrappers around a function, which ``inspect.signature`` skips."""
+"""Finds the signature of a decorator's wrapper, which ``inspect.signature`` skips.
+
+Only the outermost wrapper is inspected, because it may pass any arguments to the inner ones.
+"""
 
 from __future__ import annotations
 
 import inspect
 from functools import partial
 from types import FunctionType, MethodType
-from typing import Any, Final
-
-WRAPPERS_MAX: Final = 100
+from typing import Any
 
 
-def list_strict_wrappers(function: Any) -> list[inspect.Signature]:
-    """Return the signatures of the wrappers that may reject a call by keyword."""
-    signatures = []
-    is_method = False  # The wrappers inside a bound method also receive its object.
-    for _ in range(WRAPPERS_MAX):
-        if isinstance(function, MethodType):
-            function, is_method = function.__func__, True
-        if not hasattr(function, "__wrapped__") or isinstance(function, partial):  # A partial adds arguments.
-            break
-        if (signature := _find_own_signature(function, is_method=is_method)) is not None:
-            kinds = {parameter.kind for parameter in signature.parameters.values()}
-            if kinds - {inspect.Parameter.VAR_POSITIONAL} != {inspect.Parameter.VAR_KEYWORD}:
-                signatures.append(signature)
-        if hasattr(function, "__signature__"):  # This wrapper may pass other arguments than it receives.
-            break
-        function = function.__wrapped__
-    return signatures
+def find_strict_wrapper(function: Any) -> inspect.Signature | None:
+    """Return the signature of the function's outermost wrapper, if it may reject a call by keyword."""
+    is_method = isinstance(function, MethodType)
+    wrapper = function.__func__ if is_method else function
+    if not hasattr(wrapper, "__wrapped__") or isinstance(wrapper, partial):  # A partial adds arguments.
+        return None
+    if (signature := _find_own_signature(wrapper, is_method=is_method)) is None:
+        return None
+    kinds = {parameter.kind for parameter in signature.parameters.values()}
+    return None if kinds - {inspect.Parameter.VAR_POSITIONAL} == {inspect.Parameter.VAR_KEYWORD} else signature
 
 
 def _find_own_signature(wrapper: Any, *, is_method: bool) -> inspect.Signature | None:

@@ -30,7 +30,16 @@ def same_names(function):
 
 
 def stacked(function):
-    return forwarding(positional(function))
+    return positional(forwarding(function))
+
+
+def converting_keywords(function):
+    return reading_keywords(positional(function))
+
+
+def supplying_an_inner_argument(function):
+    inner = wraps(function)(lambda _session, *args, **kwargs: function(*args, **kwargs))
+    return wraps(inner)(lambda *args, **kwargs: inner(*args, _session="db", **kwargs))
 
 
 class Instance:
@@ -46,7 +55,18 @@ def power(base: int, exponent: int = 1) -> int:
 
 
 @pytest.mark.parametrize(
-    "decorate", [forwarding, positional, renaming, reading_keywords, same_names, stacked, Instance]
+    "decorate",
+    [
+        forwarding,
+        positional,
+        renaming,
+        reading_keywords,
+        same_names,
+        stacked,
+        converting_keywords,
+        supplying_an_inner_argument,
+        Instance,
+    ],
 )
 def test_wrapper_receives_a_call_that_it_accepts(decorate):
     app = App(edition=2027)

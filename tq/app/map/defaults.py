@@ -2,9 +2,6 @@
 
 A map sends defaults, because a worker with outdated code would use its own, which the key does not describe. However,
 no default may make a call fail or change, so one that cannot be sent safely is left to the worker, as with ``submit``.
-
-A decorator may supply an argument that the caller has omitted, or not accept it. The task of such a function therefore
-lists the defaults that were added, and the worker omits those that equal its own.
 """
 
 from __future__ import annotations
@@ -48,8 +45,9 @@ class Defaults:
                         faithful[name] = value
             except Exception:  # noqa: BLE001, S112 - a default can be any object, so `==` or a codec can raise
                 continue
-        self.sent = faithful
-        self.recorded = {name: value for name, value in faithful.items() if not has_credential(name, self.forms[name])}
+        is_hidden = definition.parameters.is_hidden_by_wrapper
+        self.sent = {name: value for name, value in faithful.items() if not is_hidden(name)}
+        self.recorded = {name: value for name, value in self.sent.items() if not has_credential(name, self.forms[name])}
 
 
 def _is_sentinel(value: Any, form: Any) -> bool:

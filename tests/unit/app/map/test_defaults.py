@@ -97,18 +97,19 @@ def test_custom_codec_need_not_support_a_default(hint, default, item):
 
 
 @pytest.mark.parametrize(
-    "wrap",
+    ("wrap", "expected"),
     [
-        lambda function: lambda text: function(text, "large"),
-        lambda function: lambda **kwargs: function(model="large", **kwargs),
-        lambda function: lambda **kwargs: function(**{"model": "large"} | kwargs),
+        (lambda function: lambda text: function(text, "large"), "large"),
+        (lambda function: lambda *args: function(*args), "small"),
+        (lambda function: lambda text, model: function(text, model), "small"),
+        (lambda _function: lambda **kwargs: kwargs["model"], "small"),
     ],
 )
-def test_decorator_may_supply_a_default(wrap):
+def test_decorator_receives_the_defaults_that_it_accepts(wrap, expected):
     def function(text: str, model: str = "small") -> str:
         return model
 
-    assert run(functools.wraps(function)(wrap(function))) == ["large"]
+    assert run(functools.wraps(function)(wrap(function))) == [expected]
 
 
 @pytest.mark.parametrize("is_decorated", [False, True])
@@ -125,12 +126,6 @@ def test_outdated_worker_receives_the_current_default(is_decorated, outdated, cu
     (worker_app, _), (app, task) = declare(outdated), declare(current)
     with inline(worker_app), app.use(worker_app.client):
         assert task.map(["a"], store="a.db") == [repr(current)]
-
-
-def test_decorator_receives_an_explicit_argument_that_equals_the_default():
-    def function(text: str, model: str = "small", size: int = 1) -> list[str]: ...
-
-    assert run(functools.wraps(function)(lambda **kwargs: sorted(kwargs)), model="small") == [["model", "text"]]
 
 
 @pytest.mark.parametrize("codec", [JsonCodec(), PlainCodec()], ids=["json", "custom"])
