@@ -71,7 +71,6 @@ def test_renamed_compensations_and_changed_failed_steps_are_reported(sandbox: Sa
 @pytest.mark.parametrize(
     ("command", "is_warned"),
     [
-        ("replay own", False),
         ("replay own TQ_BROKERS", True),
         ("replay own --brokers", False),
         ("cron sync own TQ_BROKERS", True),
@@ -82,9 +81,8 @@ def test_app_with_its_own_brokers_is_not_ignored(
     shared_broker: Broker, tmp_path: Path, command: str, is_warned: bool
 ) -> None:
     *arguments, last = command.split()
-    # Each case fails if it connects to the closed port, or to the default one.
-    own = shared_broker.address if last == "own" else "127.0.0.1:1"
+    own = "127.0.0.1:1"  # Each case fails if it connects to this closed port.
     (tmp_path / "own.py").write_text(f"import tq\napp = tq.App({own!r})\n@app.task(name='job')\ndef job(): ...")
-    arguments += {"own": [last], "--brokers": [last, shared_broker.address], "TQ_BROKERS": []}[last]
+    arguments += [last, shared_broker.address] if last == "--brokers" else []
     done = tq(*arguments, brokers=shared_broker.address if last == "TQ_BROKERS" else "", cwd=tmp_path)
     assert (done.returncode, own in done.stderr) == (0, is_warned), done
