@@ -31,7 +31,7 @@ def encode_set(item_type, items):
         (time, time),
         (datetime, datetime.fromordinal),
         (IPv4Address, lambda number: IPv4Address(100 + number)),
-        (IPv6Address, lambda number: IPv6Address(0x100 + number)),
+        (IPv6Address, lambda number: IPv6Address(f"::{100 + number}%eth0")),
         (tuple[time, int], lambda number: (time(number), 1)),
     ],
 )
@@ -42,7 +42,11 @@ def test_random_order_is_replaced(item_type, make):
 
 @pytest.mark.parametrize(
     ("item_type", "make"),
-    [(int, lambda number: number * 37), (datetime, lambda number: datetime(2026, 1, number, tzinfo=UTC))],
+    [
+        (int, lambda number: number * 37),
+        (IPv6Address, lambda number: IPv6Address(0x100 + number)),
+        (datetime, lambda number: datetime(2026, 1, number, tzinfo=UTC)),
+    ],
 )
 def test_stable_order_is_kept_for_older_releases(item_type, make):
     sent, unsorted = encode_set(item_type, set(map(make, NUMBERS)))
