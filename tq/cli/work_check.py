@@ -24,7 +24,8 @@ _TEXTS: Final = {
     ),
     "repeated_workflow": (
         "A task of type {name} submitted a new workflow {age} ago, after an earlier one could already start, so calls "
-        "may run twice. To prevent this, select the calls in a step of a durable task. See `tq explain {ids[0]}`"
+        "may run twice. To prevent this, select the calls in a step of a durable task, and keep their order. "
+        "See `tq explain {ids[0]}`"
     ),
     "shared_key": (
         "The unfinished tasks {ids[0]} ({name}) and {ids[1]} have the same unique key, which a manual retry does not "
