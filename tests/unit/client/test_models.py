@@ -124,7 +124,7 @@ def test_queues_and_workers_are_decoded() -> None:
         {
             "session": ID,
             "name": "w",
-            "types": ["echo"],
+            "types": ["echo", " confirms"],
             "queues": ["default"],
             "running": 1,
             "opened_ms": 1000,
@@ -135,6 +135,7 @@ def test_queues_and_workers_are_decoded() -> None:
         }
     )
     assert (worker.session, worker.opened_at, worker.heard_at, worker.more) == (TEXT, 1.0, 2.0, {})
+    assert worker.types == ("echo",)
 
 
 @pytest.mark.parametrize(
