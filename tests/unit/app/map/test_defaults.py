@@ -112,6 +112,12 @@ def test_decorator_receives_the_defaults_that_it_accepts(wrap, expected):
     assert run(functools.wraps(function)(wrap(function))) == [expected]
 
 
+def test_decorator_receives_a_positional_only_default_under_its_own_name():
+    def function(text: str, model: str = "small", /) -> str: ...
+
+    assert run(functools.wraps(function)(lambda _first, second: second)) == ["small"]
+
+
 @pytest.mark.parametrize("is_decorated", [False, True])
 @pytest.mark.parametrize(("outdated", "current"), [("small", "large"), (1, True), (None, 0)])
 def test_outdated_worker_receives_the_current_default(is_decorated, outdated, current):
