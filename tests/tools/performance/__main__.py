@@ -1,6 +1,6 @@
 """Measures the capacity curve, the steady state and the targets, and updates the manual and the README.
 
-Run it with ``make bench-docs`` on an idle machine. With five rounds, it takes about half an hour.
+Run it with ``make bench-docs`` on an idle machine. With five rounds, it takes about 35 minutes.
 """
 
 from __future__ import annotations
