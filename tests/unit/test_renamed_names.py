@@ -9,6 +9,7 @@ import pytest
 import trio
 
 import tq
+from tq.protocol import messages
 from tq.testing import memory_broker
 
 
@@ -67,3 +68,10 @@ def test_wildcard_import_provides_old_names():
     with pytest.warns(DeprecationWarning, match="MessageBatch"):
         exec("from tq import *", namespace)
     assert namespace["Heard"] is tq.MessageBatch
+
+
+def test_protocol_messages_keep_their_old_names():
+    with pytest.warns(DeprecationWarning, match="Hear"):
+        assert messages.Hear is messages.PollMessages
+    with pytest.warns(DeprecationWarning, match="ear"):
+        assert messages.PollMessages(1, ear=bytes(16), topics=[], after=0).ear == bytes(16)

@@ -232,10 +232,13 @@ def collect_grpc_types(scope: str, messages: Any, enums: Any) -> None:
 def collect_protocol() -> None:
     from tq.protocol import messages
 
-    for name, message in vars(messages).items():
+    for name in [*vars(messages), *getattr(messages, "_RENAMED", ())]:
+        message = getattr(messages, name)
         if inspect.isclass(message) and issubclass(message, messages.Message) and attrs.has(message):
+            old_names = {new: old for old, new in getattr(message.__init__, "renamed_parameters", {}).items()}
             for position, field in enumerate(attrs.fields(message)):
-                offered[f"message {name}"].add(f"{position} {field.name}")
+                for field_name in {field.name, old_names.get(field.name, field.name)}:
+                    offered[f"message {name}"].add(f"{position} {field_name}")
 
 
 if __name__ == "__main__":

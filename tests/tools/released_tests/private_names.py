@@ -13,24 +13,8 @@ ADDITIONS = {
         tq.system.mounts tq.portability.mounts
         tq.system.queue_directory tq.util.queue_directory
     """,
-    # The codec registers every class in `messages`, so the aliases must be created after that.
-    "protocol/codec.py": """
-        for old, new in dict(
-            Remember="AppendSteps",
-            Tell="Publish",
-            Hear="PollMessages",
-            ChangeNotes="UpdateKeyValues",
-            ReadNotes="GetKeyValues",
-        ).items():
-            setattr(messages, old, getattr(messages, new))
-            setattr(messages, f"{old}Reply", getattr(messages, f"{new}Reply"))
-        messages.Publish.words = property(lambda message: message.messages)
-    """,
     "statemachine/commands/__init__.py": """
         Remember, NotesChange, NotesExpire, NoteAction = StepsAppend, KeyValuesUpdate, KeyValuesExpire, KeyValueAction
-    """,
-    "worker/attempts/state.py": """
-        AttemptState.has_submitted = AttemptState.add_early_submission
     """,
 }
 """The lines to append to each file of the package."""

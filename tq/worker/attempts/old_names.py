@@ -1,4 +1,4 @@
-"""Names that releases up to 0.3.0 exposed on ``Context`` and in ``tq.worker.context``.
+"""Names that earlier releases exposed on ``Context`` and in ``tq.worker.context``.
 
 They were never documented, and tq no longer uses them. Each one forwards to its current name.
 """
@@ -13,6 +13,8 @@ from tq.worker.attempts.state import Channel as CurrentChannel
 
 
 class _CurrentNames(Protocol):
+    def add_early_submission(self, submission: Any) -> None: ...
+
     def ensure_step_log(self) -> object: ...
     def take_early_submissions(self) -> object: ...
     def use_cancel_event(self, event: object) -> None: ...
@@ -33,6 +35,9 @@ class OldContextNames:
 
     def remembering(self: _CurrentNames) -> Any:
         return self.ensure_step_log()
+
+    def has_submitted(self: _CurrentNames, noted: Any) -> None:
+        self.add_early_submission(noted)
 
     def take_submitted(self: _CurrentNames) -> Any:
         return self.take_early_submissions()
