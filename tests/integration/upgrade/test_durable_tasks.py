@@ -4,7 +4,7 @@ import pytest
 
 from tests.integration.upgrade import released
 from tests.integration.upgrade.suspended import finish_orders, share_checked_order, suspend_orders
-from tests.integration.upgrade.versions import SETTINGS, use_version
+from tests.integration.upgrade.versions import NO_WEB_UI, SETTINGS, use_version
 
 RELEASES = [release for release in released.RELEASES if release.has_steps]
 
@@ -30,6 +30,6 @@ def test_suspended_tasks_resume(sandbox, old, before, after):
 
 @pytest.mark.parametrize("old", [released.THIRD], ids=lambda release: release.commit, indirect=True)
 def test_old_worker_does_not_receive_a_checked_history(sandbox, old):
-    broker = sandbox.broker(SETTINGS)
+    broker = sandbox.broker(SETTINGS | NO_WEB_UI)
     broker.start_ready()
     share_checked_order(sandbox, broker.address, old.code)

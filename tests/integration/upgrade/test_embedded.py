@@ -80,6 +80,8 @@ def site(sandbox: Sandbox, installed: Path, monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.parametrize("is_upgrade", [True, pytest.param(False, marks=pytest.mark.release)], ids=["up", "down"])
 def test_killed_queue_resumes_with_the_other_version(site: Site, is_upgrade: bool) -> None:
     before, after = (site.old_version, VERSION) if is_upgrade else (VERSION, site.old_version)
+    if not is_upgrade:  # A queue that the new release creates has the new format, and cannot be downgraded.
+        site.finish(site.start("created", after), "created")
     killed = site.start("a", before, environ=SETTINGS)
     until(lambda: len(site.effects("a")) == 2)
     killed.pause()  # It must neither restart the broker, nor let the broker exit cleanly.

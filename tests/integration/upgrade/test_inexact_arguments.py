@@ -8,7 +8,7 @@ import pytest
 from tests.integration.cluster.processes import eventually
 from tests.integration.upgrade import released
 from tests.integration.upgrade.inexact_arguments import CALL_COUNT, LEDGER
-from tests.integration.upgrade.versions import SETTINGS
+from tests.integration.upgrade.versions import NO_WEB_UI, SETTINGS
 from tq import App
 
 WAIT_S = 60
@@ -18,7 +18,7 @@ WAIT_S = 60
 @pytest.mark.parametrize(("writer", "replayer"), [("old", "new"), ("new", "old")])
 def test_replay_repeats_no_call(sandbox, old, writer, replayer):
     shutil.copy(Path(__file__).with_name("inexact_arguments.py"), sandbox.folder)
-    broker = sandbox.broker({**SETTINGS, "http": {"listen": ""}})
+    broker = sandbox.broker(SETTINGS | NO_WEB_UI)
     broker.start_ready()
 
     def start_worker(version):

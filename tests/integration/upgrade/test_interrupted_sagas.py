@@ -4,7 +4,7 @@ import pytest
 
 from tests.integration.cluster.processes import eventually
 from tests.integration.upgrade import released
-from tests.integration.upgrade.versions import HERE, SETTINGS, WAIT_S, run, use_version
+from tests.integration.upgrade.versions import HERE, NO_WEB_UI, SETTINGS, WAIT_S, run, use_version
 from tq import Client
 from tq.statemachine.log_formats import CLEANUP_FORMAT
 
@@ -83,7 +83,7 @@ def test_sagas_finish_with_old_and_new_workers_during_the_downgrade_window(sandb
 
 
 def test_timeout_of_a_step_in_a_child_process_delays_its_compensation(sandbox, old):
-    broker = sandbox.broker(SETTINGS | LEASES)
+    broker = sandbox.broker(SETTINGS | LEASES | NO_WEB_UI)
     broker.start_ready()
     with Client(broker.address, timeout=WAIT_S) as client:
         site = Deployment(sandbox, old, broker, client)

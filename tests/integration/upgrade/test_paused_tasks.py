@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from tests.integration.upgrade.versions import SETTINGS
+from tests.integration.upgrade.versions import NO_WEB_UI, SETTINGS
 from tq import Client
 from tq.model.divergence import Cause, Divergence
 from tq.model.enums import PAUSE
@@ -41,7 +41,7 @@ def pause_task(address: str, id: bytes) -> None:
 
 
 def test_old_client_reads_a_paused_task(sandbox, old):
-    broker = sandbox.broker({**SETTINGS, "http": {"listen": ""}})
+    broker = sandbox.broker(SETTINGS | NO_WEB_UI)
     broker.start_ready()
     with Client(broker.address) as client:
         pause_task(broker.address, client.submit("bill").raw_id)

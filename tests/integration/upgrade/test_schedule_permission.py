@@ -7,13 +7,13 @@ import pytest
 from tests.integration.cluster.processes import Sandbox, start_all
 from tests.integration.upgrade import released
 from tests.integration.upgrade.conftest import Old
-from tests.integration.upgrade.versions import SETTINGS, use_version
+from tests.integration.upgrade.versions import NO_WEB_UI, SETTINGS, use_version
 from tq import Client, InvalidRequest, Unsupported
 
 
 @pytest.mark.parametrize("old", [released.FOURTH], ids=lambda release: release.commit, indirect=True)
 def test_scheduler_key_waits_for_the_last_old_node(sandbox: Sandbox, old: Old) -> None:
-    nodes = sandbox.brokers(3, SETTINGS)
+    nodes = sandbox.brokers(3, SETTINGS | NO_WEB_UI)
     use_version(nodes[0], old)
     start_all(nodes)
     with Client(",".join(node.address for node in nodes)) as client:

@@ -7,7 +7,7 @@ import pytest
 from tests.integration.cluster.processes import eventually
 from tests.integration.upgrade import released
 from tests.integration.upgrade.caught_errors import ERRORS, LEDGER, app, approved
-from tests.integration.upgrade.versions import HERE, SETTINGS, WAIT_S
+from tests.integration.upgrade.versions import HERE, NO_WEB_UI, SETTINGS, WAIT_S
 from tq import Client
 
 # A plain task of 0.7.0 repeats this step even without an upgrade, because the error's copy has another text.
@@ -19,7 +19,7 @@ REPEATED_BY_OLD = {("plain", "container"), ("plain", "containers"), ("plain", "g
 @pytest.mark.parametrize(("writer", "replayer"), [("old", "old"), ("old", "new"), ("new", "old")])
 def test_mixed_versions_cause_no_repeated_step(sandbox, old, writer, replayer):
     shutil.copy(HERE / "caught_errors.py", sandbox.folder)
-    broker = sandbox.broker({**SETTINGS, "http": {"listen": ""}})
+    broker = sandbox.broker(SETTINGS | NO_WEB_UI)
     broker.start_ready()
 
     def run_worker(version, goal, is_reached):

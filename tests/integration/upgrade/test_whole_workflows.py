@@ -4,7 +4,7 @@ import pytest
 
 from tests.integration.cluster.processes import eventually
 from tests.integration.upgrade import released
-from tests.integration.upgrade.versions import HERE, SETTINGS, WAIT_S, is_caught_up, run, use_version
+from tests.integration.upgrade.versions import HERE, NO_WEB_UI, SETTINGS, WAIT_S, is_caught_up, run, use_version
 from tq import Client, InvalidState, Unsupported
 from tq.statemachine.log_formats import OWNERSHIP_FORMAT
 
@@ -89,7 +89,7 @@ def test_workflows_are_recorded_only_after_the_downgrade_window(sandbox, old):
 
 
 def test_keyed_workflows_of_an_old_client_are_duplicates(sandbox, old):
-    broker = sandbox.broker(SETTINGS)
+    broker = sandbox.broker(SETTINGS | NO_WEB_UI)
     broker.start_ready()
     program = "from staged_imports import *; print(*submit_tolerant())"
     assert run(program, broker.address, old.code) == run(program, broker.address, None)

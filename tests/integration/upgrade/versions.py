@@ -20,6 +20,8 @@ SETTINGS = {
     "cluster": {"profile": "fast"},
     "http": {},  # Release 0.1.0 rejects unknown settings.
 }
+NO_WEB_UI = {"http": {"listen": ""}}
+"""Keeps a broker with ``SETTINGS`` from serving its web UI on the default port."""
 WAIT_S = 60.0
 
 
