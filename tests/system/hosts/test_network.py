@@ -10,16 +10,15 @@ import pytest
 from tests.system.hosts.network import Host, Network, skip_reason
 
 pytestmark = pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason()))
-PORT = 7379
 
 
 def receives_from(host: Host, other: Host) -> bool:
     """Return whether a packet from ``other`` reaches ``host``."""
     with host.call(socket.socket, socket.AF_INET, socket.SOCK_DGRAM) as receiver:
-        receiver.bind((host.address, PORT))
+        receiver.bind((host.address, 0))
         receiver.settimeout(0.2)
         with other.call(socket.socket, socket.AF_INET, socket.SOCK_DGRAM) as sender:
-            sender.sendto(b"x", (host.address, PORT))
+            sender.sendto(b"x", receiver.getsockname())
         try:
             return receiver.recv(1) == b"x"
         except TimeoutError:
