@@ -15,7 +15,7 @@ import pytest
 
 from tests.integration.cluster.processes import SHORT_LEASES, Sandbox, eventually, start_all
 from tests.integration.cluster.tasks.failover import Cluster
-from tq import After, Client, GroupSpec, TaskSpec
+from tq import After, Client, GroupSpec, TaskSpec, WaitTimeout
 
 TASKS = 10_000 if os.environ.get("TQ_LONG") else 600
 BATCH_SIZE = 100
@@ -118,7 +118,10 @@ def test_graph_reaches_the_expected_states_across_two_failovers(cluster: Cluster
     dead.start_ready()
 
     for id in graph.expected:
-        client.wait(id, timeout=300)
+        try:
+            client.wait(id, timeout=300)
+        except WaitTimeout:
+            pytest.fail(f"{client.explain(id)!r}, {client.queues()}, worker's exit code: {worker.exit_code}")
     infos = {task.id: task for task in client.list_all(queue=queue)}
     actual = {id: (task.state, task.reason) for id, task in infos.items()}
     for id in graph.expected.keys() - infos.keys():
