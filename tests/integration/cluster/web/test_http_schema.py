@@ -36,6 +36,9 @@ CONSTRAINED_FIELDS = {
 queues, and an error excludes a result.
 """
 
+LEASE_OPERATIONS = {"report_results", "send_heartbeat", "report_progress", "keep_checkpoint"}
+FENCE_MAX = 2**63 - 1
+
 
 def constrain_limits(task: Any) -> None:
     """Keep a task within two keyed limits, which a schema cannot express."""
@@ -43,6 +46,13 @@ def constrain_limits(task: Any) -> None:
         task["limits"] = task["limits"][:1]
         task.pop("rate_key", None)
         task.pop("rate", None)
+
+
+def constrain_fences(body: dict[str, Any]) -> None:
+    """Keep fencing tokens within a signed 64-bit integer. They are strings, for which a schema has no maximum."""
+    for lease in body.get("results") or body.get("tasks") or [body]:
+        if "fence" in lease and int(lease["fence"]) > FENCE_MAX:
+            lease["fence"] = str(FENCE_MAX)
 
 
 def constrain_signal(body: dict[str, Any]) -> None:
@@ -114,6 +124,8 @@ def test_operation_conforms_to_the_openapi_document(
             if isinstance(document, dict) and mode is GenerationMode.POSITIVE:
                 document.pop(CONSTRAINED_FIELDS.get(name), None)
                 constrain_limits(document.get("start") or document)
+                if name in LEASE_OPERATIONS:
+                    constrain_fences(document)
                 document.pop("wait", None)  # No task finishes, so waiting would only slow the test.
         if name in BODY_CONSTRAINTS and (mode is GenerationMode.POSITIVE or case.body is NOT_SET):
             case.body = case.body if isinstance(case.body, dict) else {}
