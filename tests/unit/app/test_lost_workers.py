@@ -1,5 +1,6 @@
 """`tq doctor` and the overview report a worker that stopped without a graceful shutdown, but only as a note."""
 
+import gc
 import json
 
 import anyio
@@ -7,6 +8,7 @@ import pytest
 
 from tests.unit.cli.fake import FakeClient, run
 from tq import App
+from tq.broker.core.connection import Connection
 from tq.broker.leader.lost_workers import REPORT_MS
 from tq.observability.diagnostics import list_problems
 from tq.testing import memory_broker
@@ -42,6 +44,22 @@ def test_only_a_killed_worker_is_reported_and_only_for_a_while(how, running):
         assert find_problems(broker.client) == expected
         broker.advance(REPORT_MS / 1000)
         assert find_problems(broker.client) == []
+
+
+def test_leader_does_not_keep_the_connections_of_lost_workers():
+    def count_connections():
+        gc.collect()
+        return sum(type(each) is Connection for each in gc.get_objects())
+
+    with memory_broker() as broker:
+        before = count_connections()
+        for _ in range(10):
+            worker = broker.run(app)
+            broker.advance(1)
+            worker.kill()
+        broker.advance(120)
+        assert len(broker.client.cluster_status()["lost_workers"]) == 10
+        assert count_connections() - before < 10
 
 
 @pytest.mark.parametrize("name", ["worker", "n1"])
