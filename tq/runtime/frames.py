@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import inspect
 import sys
 import threading
@@ -40,7 +41,19 @@ def module_of(frame: FrameType) -> str:
 
 def thread_frames() -> dict[int, FrameType]:
     """Return the innermost frame of every thread, by thread ID. It is empty if threads cannot be inspected."""
-    return sys._current_frames() if THREAD_STACKS.is_available() else {}
+    return _read_thread_frames() if THREAD_STACKS.is_available() else {}
+
+
+def _read_thread_frames() -> dict[int, FrameType]:
+    # Python 3.11 can collect garbage while this call holds the lock on the list of threads. If a finalizer releases the
+    # GIL, a thread that starts or exits then waits for that lock with the GIL held, which deadlocks the process.
+    if sys.version_info >= (3, 12) or not gc.isenabled():
+        return sys._current_frames()
+    gc.disable()
+    try:
+        return sys._current_frames()
+    finally:
+        gc.enable()
 
 
 def thread_frame(thread_id: int) -> FrameType | None:
@@ -78,7 +91,7 @@ def _running_pool_futures() -> list[Any]:
 
 
 def _probe_thread_stacks() -> bool:
-    return caller_frame(0) in frames_from(sys._current_frames()[threading.get_ident()])
+    return caller_frame(0) in frames_from(_read_thread_frames()[threading.get_ident()])
 
 
 def _probe_pool_jobs() -> bool:
