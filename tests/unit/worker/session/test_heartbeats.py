@@ -101,7 +101,7 @@ def test_first_heartbeat_follows_the_session_immediately(start: Start) -> None:
         assert broker.connections == 1
 
 
-def test_releases_are_sent_before_the_next_heartbeat(start: Start) -> None:
+def test_releases_are_sent_after_the_next_heartbeat(start: Start) -> None:
     """They are sent again if the connection is lost."""
     item = [b"T" * 16, 5, UNSTARTED, None]
     answers = [CLOSE, None]
@@ -112,13 +112,26 @@ def test_releases_are_sent_before_the_next_heartbeat(start: Start) -> None:
         return fine(request)
 
     with FakeBroker(answer) as broker:
-        rig = start(broker.address)
-        rig.next_received()
+        rig = start(broker.address, None)
         rig.heartbeats.release([item])
-        rig.next_received()
-        _beat, lost, again, beat = broker.requests
+        rig.beats.append(GOOD)
+        for _ in range(3):
+            rig.heartbeats.wake()
+            rig.next_received()
+        beat, lost, _beat, again, *_ = broker.requests
         assert lost.items == again.items == [item]
         assert isinstance(beat, m.Heartbeat)
+
+
+def test_unanswered_release_does_not_stop_heartbeats(start: Start) -> None:
+    """A release waits for a commit, which can take longer than the timeout for a heartbeat."""
+    with FakeBroker(lambda request: None if isinstance(request, m.TaskResult) else fine(request)) as broker:
+        rig = start(broker.address, None)
+        rig.heartbeats.release([[b"T" * 16, 5, UNSTARTED, None]])
+        rig.beats.append(SessionSnapshot(SESSION, 300, 1, [], []))
+        rig.heartbeats.wake()
+        for _ in range(3):
+            rig.next_received()
 
 
 def test_lost_session_is_passed_on(start: Start) -> None:
