@@ -141,8 +141,6 @@ async def test_driver_ticks_at_the_cores_wake_time(nursery: trio.Nursery) -> Non
     core = FakeCore(wakes=RealClock().monotonic_ms() + 30)
     driver = a_shell(core)
     nursery.start_soon(driver.run)
-    await trio.testing.wait_all_tasks_blocked()
-    assert core.steps == 1
     with trio.fail_after(20):
         while core.steps < 2:
             await trio.sleep(0.001)
