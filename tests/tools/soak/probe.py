@@ -13,6 +13,7 @@ import socket
 import sys
 import threading
 from collections import Counter
+from itertools import chain, starmap
 from pathlib import Path
 
 from tq import limits
@@ -57,7 +58,10 @@ def _serve(listener: socket.socket) -> None:
 
 
 def _take_census() -> dict[str, int]:
-    counts = Counter(map(type, gc.get_objects()))
+    # Another thread fails with SystemError if it resizes an unfinished tuple that the list of objects refers to. These
+    # iterators create and release that list within one call of `list`, during which no other thread runs.
+    objects = chain.from_iterable(starmap(gc.get_objects, [()]))
+    counts = Counter(list(map(type, objects)))
     # The collector does not list strings, numbers or the containers that hold only those, but they are allocated.
     census = Counter({"allocations": sys.getallocatedblocks()})
     for cls, count in counts.items():
