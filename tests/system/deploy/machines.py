@@ -65,7 +65,7 @@ def machines(*names: str) -> Iterator[Machines]:
             started.run("git clone --quiet --shared /srv/origin .", *names)
             yield started
         finally:
-            podman("rm", "--force", "--time=0", "--ignore", *(f"{PREFIX}{name}" for name in names))
+            podman("rm", "--force", "--time=0", "--ignore", *(f"{PREFIX}{name}" for name in names), timeout=600)
             podman("network", "rm", "--force", "--time=0", NETWORK)
 
 
