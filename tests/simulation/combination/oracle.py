@@ -96,7 +96,8 @@ def check_rate_limit(journal: Journal) -> Iterator[str]:
 
     Two calls can start closer together than the limit's interval, because a call may start long after its admission.
     """
-    for earlier_calls, (started_s,) in enumerate(journal.read("limited call")):
+    # A thread can write its entry after another thread that read the clock later.
+    for earlier_calls, (started_s,) in enumerate(sorted(journal.read("limited call"))):
         if started_s < earlier_calls * LONG_WAIT_S["simulated"]:
             yield "a call exceeded the rate limit"
 
