@@ -126,7 +126,7 @@ def test_payload_from_another_version_is_snoozed(worker: Process, client: Client
         "tests.integration.cluster.tasks.app_tasks.on_trio", b'{"n":1,"colour":"red"}', content_type="application/json"
     ).id
     eventually("the task is snoozed", lambda: client.get(id).snoozes > 0, worker)
-    assert "has no argument 'colour'" in worker.tail()
+    eventually("the worker logs the reason", lambda: "has no argument 'colour'" in worker.tail(), worker)
     assert client.get(id).attempt == 0
     client.cancel(id)
 
