@@ -58,7 +58,24 @@ ELEVENTH = Release("f256ed65", 12, has_workflows=True, has_steps=True, has_worke
 TWELFTH = Release("1df5c976", 12, has_workflows=True, has_steps=True, has_worker_metrics=True)
 # 0.13.0: `map` and its results file, connection URLs
 THIRTEENTH = Release("9126c00b", 12, has_workflows=True, has_steps=True, has_worker_metrics=True)
-RELEASES = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH, TWELFTH, THIRTEENTH]
+# 0.14.0: the oldest release whose processes work together with the current ones
+FOURTEENTH = Release("d34b43fe", 13, has_workflows=True, has_steps=True, has_worker_metrics=True)
+RELEASES = [
+    FIRST,
+    SECOND,
+    THIRD,
+    FOURTH,
+    FIFTH,
+    SIXTH,
+    SEVENTH,
+    EIGHTH,
+    NINTH,
+    TENTH,
+    ELEVENTH,
+    TWELFTH,
+    THIRTEENTH,
+    FOURTEENTH,
+]
 PREVIOUS = RELEASES[-1]
 
 
