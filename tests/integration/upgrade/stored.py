@@ -27,7 +27,7 @@ PRINT_STATE = """
 import sys
 from tq.store.digest import state_digest
 from tq.store.lmdb_store import LmdbStore
-from tq.world import RealClock, RealDisk
+from tq.system import RealClock, RealDisk
 store = LmdbStore.open(RealDisk(sys.argv[1]), "store", RealClock())
 print(store.checkpointed_index, state_digest(store.txn).hex())
 assert sys.modules["tq"].__file__.startswith(sys.argv[2])
