@@ -95,7 +95,7 @@ clean:  ## remove the virtual environment, build output and tool caches
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 ## Test
-.PHONY: test test-slow test-unit test-integration test-worker test-compat test-release test-hosts test-all coverage
+.PHONY: test test-slow test-unit test-integration test-worker test-old-manual test-release test-hosts test-all coverage
 
 # tests/support/suites.py assigns each test to a suite.
 test: $(INSTALLED)  ## run the core's quick unit tests, and smoke tests with real brokers and workers
@@ -112,8 +112,8 @@ test-integration: $(INSTALLED) $(INSTALLED_SDKS)  ## run the simulations, models
 test-worker: $(INSTALLED)  ## run the worker and durable execution tests [PYTHON=python3.14 VENV=.venv/3.14] [QUICK=1] [RETRY=1]
 	$(PYTEST) $(if $(QUICK),--numprocesses=0 $(QUICK_WORKER_TESTS),--numprocesses=3 $(WORKER_TESTS)) $(RETRY_FAILED)
 
-test-compat: $(INSTALLED) $(if $(QUICK),,$(INSTALLED_SDKS) $(INSTALLED_TYPESCRIPT) $(INSTALLED_HOSTS))  ## run the previous release's own tests against the current code [QUICK=1 runs those that have changed]
-	$(BIN)/python -m tests.tools.released_tests $(if $(QUICK),--quick,--processes=4)
+test-old-manual: $(INSTALLED) $(INSTALLED_SDKS) $(if $(QUICK),,$(INSTALLED_LIBRARIES) $(INSTALLED_HOSTS))  ## run the examples in the manual of 0.14.0 against the current code [QUICK=1 omits the release tests]
+	$(BIN)/python -m tests.tools.old_manual --durations=20 $(if $(QUICK),-m 'not release',--numprocesses=3 --dist=loadfile)
 
 test-release: $(INSTALLED) $(INSTALLED_SDKS) $(INSTALLED_TYPESCRIPT) $(INSTALLED_LIBRARIES) $(INSTALLED_HOSTS)  ## run the tests that CI leaves out: older releases, deployments and benchmarks [TESTS=paths] [RETRY=1]
 	$(PYTEST) --numprocesses=4 --suite=release $(TESTS) $(RETRY_FAILED)
@@ -122,7 +122,7 @@ test-hosts: $(INSTALLED) $(INSTALLED_HOSTS)  ## test embedded mode under every h
 	$(BIN)/python -m tests.tools.release.host_environment $(VENV)/hosts $(HOST_PYTHON)
 	export HOSTS_BIN=$(abspath $(VENV))/hosts/bin; $(PYTEST) --numprocesses=3 --dist=load $(HOST_TESTS) $(RETRY_FAILED)
 
-test-all: test test-slow test-release test-compat  ## run every test
+test-all: test test-slow test-release test-old-manual  ## run every test
 
 coverage: $(INSTALLED) $(INSTALLED_SDKS)  ## report the lines and branches that CI's tests miss, subprocesses included [TESTS=paths]
 	rm -rf build/coverage

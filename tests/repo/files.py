@@ -8,6 +8,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 FOLDERS = ["tq", "tests", "docs", "cluster", "deploy", ".ci"]
 PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").rglob("*.md")])
+CHANGELOG = ROOT / "docs" / "releases" / "changelog.md"
 TEXTS = {".py", ".md", ".txt", ".toml", ".yml", ".yaml", ".json", ".sh", ".cfg", ""}
 
 

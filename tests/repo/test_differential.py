@@ -14,12 +14,12 @@ def test_runs_of_the_same_code_do_not_differ():
 
 def test_interrupted_attempt_and_its_successor_each_start_a_part():
     root = Part(ROOT, body=chain_of(Part("a")), way="returns")
-    program = Program(2027, chain_of(root), (), Interruption(has_next_attempt=True, changes_calls=True))
+    program = Program(chain_of(root), (), Interruption(has_next_attempt=True, changes_calls=True))
     assert [event.kind for event in play(program)].count("part starts") == 2
 
 
 def test_changed_rule_is_attributed_to_its_action(monkeypatch):
-    program = Program(2027, chain_of(Part("a", time_option="not_before")), (Action("cancel"), Action("retry")))
+    program = Program(chain_of(Part("a", time_option="not_before")), (Action("cancel"), Action("retry")))
     old = play(program)
     monkeypatch.setattr(start_times, "remaining_ms", lambda *_: 0)
     assert classify(program, old, play(program)) == {"after retry: more starts before not_before"}

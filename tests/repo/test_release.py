@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import tomllib
 
+from tests.repo.files import CHANGELOG
 from tests.tools.release.packages import refusal
 from tests.tools.release.pythons import ROOT
 from tq.broker.offline import backup_file
@@ -12,14 +13,14 @@ from tq.protocol.messages import PROTOCOL_VERSION
 from tq.statemachine.log_formats import FORMAT
 from tq.store.store import STORE_FORMAT
 
-RELEASES = ROOT / "docs" / "releases"
-NOTES = "# 0.2.0 - 2026-12-22\n"
+POLICY = CHANGELOG.with_name("compatibility.md")
+NOTES = "## 0.2.0 - 2026-12-22\n"
 
 
 def test_dirty_tree_or_undated_version_is_rejected() -> None:
     assert refusal("0.2.0", NOTES, "", ["0.2.0"]) is None
     assert "tq/app.py" in (refusal("0.2.0", NOTES, " M tq/app.py\n", ["0.2.0"]) or "")
-    assert "does not name 0.3.0 " in (refusal("0.3.0", "# 0.3.0 - unreleased\n", "", ["0.3.0"]) or "")
+    assert "does not name 0.3.0 " in (refusal("0.3.0", "## 0.3.0 - unreleased\n", "", ["0.3.0"]) or "")
     for version in ("0.4.0", "0.2", "0.2.0.1"):
         assert f"does not name {version} " in (refusal(version, NOTES, "", [version]) or "")
 
@@ -29,14 +30,12 @@ def test_figures_of_an_older_version_are_rejected() -> None:
         assert "0.1.0" in (refusal("0.2.0", NOTES, "", measured) or "")
 
 
-def test_release_pages_match_the_version_and_formats() -> None:
+def test_changelog_and_format_table_match_the_version_and_formats() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
-    pages = sorted(RELEASES.glob("[0-9]*.md"), key=lambda page: [*map(int, page.stem.split("."))], reverse=True)
-    for page in pages:
-        assert page.read_text("utf-8").startswith(f"# {page.stem} - ")
-    rows = re.findall(r"^\| (\d\S*) \|[^|]+\|(.*)\|$", (RELEASES / "compatibility.md").read_text("utf-8"), re.MULTILINE)
-    earlier = re.findall(r"^## (\S+) - ", (RELEASES / "earlier.md").read_text("utf-8"), re.MULTILINE)
-    assert [release for release, _formats in rows] == [page.stem for page in pages] + earlier
+    rows = re.findall(r"^\| (\d\S*) \|[^|]+\|(.*)\|$", POLICY.read_text("utf-8"), re.MULTILINE)
+    described = re.findall(r"^## (\S+) - ", CHANGELOG.read_text("utf-8"), re.MULTILINE)
+    assert described[0] == version
+    assert described == [release for release, _formats in rows[: len(described)]]
     release, formats = rows[0]
     assert release == version
     assert [*map(int, formats.split("|"))] == [FORMAT, STORE_FORMAT, backup_file.FORMAT, PROTOCOL_VERSION]

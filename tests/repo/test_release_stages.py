@@ -10,13 +10,13 @@ from tests.tools.performance.readme import SECTIONS
 from tests.tools.release.__main__ import main
 from tests.tools.release.packages import SUMS
 from tests.tools.release.pythons import ROOT
-from tests.tools.release.stages import DIFFERENCES, Stage, list_stages
+from tests.tools.release.stages import Stage, list_stages
 
 FILES = {
     ".gitignore": "build/\ndist/\n",
     "pyproject.toml": '[project]\nversion = "1.0"\n',
     "README.md": "",
-    "docs/releases/1.0.md": "# 1.0 - 2026-12-22\n",
+    "docs/releases/changelog.md": "## 1.0 - 2026-12-22\n",
     "docs/reference/performance.md": "".join(f"<!-- {name}: begin tq 1.0 <!-- {name}: end" for name in SECTIONS),
     "docs/guide.md": "",
     "tq/app.py": "",
@@ -28,7 +28,7 @@ FILES = {
 SCRIPT = "echo $0 >>build/log; if [ -e build/$0.sh ]; then . ./build/$0.sh; fi"
 STAGES = [
     Stage("a", ("sh", "-c", SCRIPT, "a"), tests=("tests/a/",)),
-    Stage("b", ("sh", "-c", SCRIPT, "b"), tests=("tests/b/",), documents=("README.md", DIFFERENCES)),
+    Stage("b", ("sh", "-c", SCRIPT, "b"), tests=("tests/b/",), documents=("README.md",)),
 ]
 
 
@@ -83,7 +83,6 @@ def test_failure_hides_no_later_stage_and_only_the_failed_stage_runs_again(check
         ("tests/b/test_new.py", ["b"]),
         ("docs/guide.md", ["a"]),
         ("README.md", ["b"]),
-        (DIFFERENCES, ["b"]),
         ("docs/other.md", []),
         ("docs/reference/capacity.svg", []),
         ("tq/icon.svg", ["a", "b"]),

@@ -82,14 +82,13 @@ class Interruption:
 
 @attrs.frozen
 class Program:
-    edition: int
     workflow: Chain
     actions: tuple[Action, ...]
     interruption: Interruption | None = None
 
     def __str__(self) -> str:
         events = filter(None, [self.interruption, *self.actions])
-        return "; ".join([f"edition {self.edition}: submit {self.workflow}", *map(str, events)])
+        return "; ".join([f"submit {self.workflow}", *map(str, events)])
 
 
 def generate(seed: int) -> Program:
@@ -106,7 +105,7 @@ class _Generator:
         if way := self._random.choice([None, None, "returns", "returns", "awaits"]):
             time_option = self._random.choice([None, None, "timeout"])
             workflow = chain_of(Part(ROOT, body=workflow, way=way, time_option=time_option))
-        program = Program(self._random.choice([2026, 2027]), workflow, tuple(self._actions()))
+        program = Program(workflow, tuple(self._actions()))
         if way != "returns" or self._random.random() >= INTERRUPTED_SHARE:
             return program
         return attrs.evolve(

@@ -14,7 +14,6 @@ INTRODUCTION = """\
 
 A task's options override its [queue's settings](cli.md#tq-queues-set), which override the broker's
 [configuration](configuration.md). You can change the defaults on this page, but not the limits.
-[Editions](editions.md) lists the defaults that depend on the edition.
 """
 DURATION_UNITS = {
     "day": limits.DAY_MS,

@@ -1,7 +1,7 @@
 """Runs the stages of a release that are due. When every stage has passed, builds the packages in dist/.
 
-A stage is due until it has passed with its current inputs. The packages need a clean working tree and a dated release
-page. SHA256SUMS is written last, so its absence means that the release is not ready.
+A stage is due until it has passed with its current inputs. The packages need a clean working tree and a date in the
+changelog. SHA256SUMS is written last, so its absence means that the release is not ready.
 """
 
 from __future__ import annotations

@@ -62,9 +62,9 @@ def build_and_try_out(python: Path, directory: Path) -> list[Path]:
 
 
 def require_releasable(root: Path) -> None:
-    """Exit unless the working tree is clean, the release page has a date, and the README's figures are current."""
+    """Exit unless the working tree is clean, the changelog dates the version, and the README's figures are current."""
     version = read_version(root)
-    notes = (root / "docs" / "releases" / f"{version}.md").read_text("utf-8")
+    notes = (root / "docs" / "releases" / "changelog.md").read_text("utf-8")
     measured = list_measured_versions((root / "docs" / "reference" / "performance.md").read_text("utf-8"))
     if reason := refusal(version, notes, run("git", "status", "--porcelain", cwd=root), measured):
         sys.exit(f"no release: {reason}")
@@ -81,8 +81,8 @@ def refusal(version: str, notes: str, changed: str, measured: list[str]) -> str 
     """
     if changed:
         return f"the tree is changed; commit first:\n{changed.rstrip()}"
-    if not re.search(rf"^# {re.escape(version)} - \d{{4}}-\d\d-\d\d$", notes, re.MULTILINE):
-        return f'docs/releases/{version}.md does not name {version} with its day: "# {version} - YYYY-MM-DD"'
+    if not re.search(rf"^## {re.escape(version)} - \d{{4}}-\d\d-\d\d$", notes, re.MULTILINE):
+        return f'docs/releases/changelog.md does not name {version} with its day: "## {version} - YYYY-MM-DD"'
     if outdated := [other for other in measured if other != version]:
         return (
             f"the README has figures of tq {' and '.join(outdated)}, not of {version}. Measure them again with "

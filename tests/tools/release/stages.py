@@ -10,6 +10,7 @@ import attrs
 
 from tests.tools import dependency_bounds
 from tests.tools.mutants.suites import read_caught
+from tests.tools.old_manual.example_tests import EXAMPLE_TESTS
 from tests.tools.release.pythons import supported_pythons
 
 UPGRADE_TESTS = ("tests/integration/upgrade/",)
@@ -23,9 +24,8 @@ WORKER_TESTS = (
 HOST_PYTHONS = ("3.14", "3.11")
 """The oldest version, and one in which ``multiprocessing`` no longer forks."""
 EMBEDDED_GUIDE = "docs/guides/embedded.md"
-DIFFERENCES = "tests/tools/released_tests/differences.toml"
-DOCUMENTS = (".md", "docs/reference/capacity.svg", DIFFERENCES)
-"""The endings of the files that few stages read: pages, the chart and the list of accepted differences."""
+DOCUMENTS = (".md", "docs/reference/capacity.svg")
+"""The endings of the files that few stages read: pages and the chart."""
 
 
 @attrs.frozen
@@ -74,7 +74,7 @@ def list_stages() -> list[Stage]:
             for version in HOST_PYTHONS
         ),
         Stage("mutants", _make("mutants", "ONLY=", "SEARCH="), catching_modules),
-        Stage("compat", _make("test-compat"), documents=(DIFFERENCES,)),
+        Stage("old-manual", _make("test-old-manual"), tuple(test.partition("::")[0] for test in EXAMPLE_TESTS)),
         Stage("celery-guide", _make("celery-guide"), (guide,)),
         Stage("bounds", _make("test-bounds"), dependency_bounds.TESTS),
         Stage("platforms", _make("platforms")),

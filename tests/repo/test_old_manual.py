@@ -1,0 +1,43 @@
+"""The check that the examples in the manual of 0.14.0 still work. ``make test-old-manual`` runs it."""
+
+import re
+
+import attrs
+import pytest
+
+from tests.repo.files import CHANGELOG, ROOT, anchors
+from tests.tools.old_manual.__main__ import check, checkout
+from tests.tools.old_manual.broken_examples import BROKEN_EXAMPLES, BrokenExample
+from tests.tools.old_manual.example_tests import EXAMPLE_TESTS
+
+TEST = "tests/unit/testing/test_limits_guide.py::test_order_key_blocks_only_its_own_account"
+HARMLESS_EDIT = BrokenExample("entry", "docs/guides/limits.md", "App(edition=2027)", "App()", TEST)
+
+
+def test_each_broken_example_has_an_entry_in_the_changelog():
+    assert {example.entry for example in BROKEN_EXAMPLES} <= anchors(CHANGELOG)
+
+
+def test_listed_tests_exist():
+    for test in EXAMPLE_TESTS:
+        path, _, function = test.partition("::")
+        assert re.search(rf"def {function or r'test_.*'}\(", (ROOT / path).read_text("utf-8")), test
+
+
+def test_checkout_has_the_old_manual():
+    with checkout([]) as directory:
+        for path in ("README.md", "docs/guides/tasks.md", "docs/examples/shop/shop/tasks.py"):
+            assert "edition=2027" in (directory / path).read_text("utf-8")
+
+
+def test_failing_example_is_reported():
+    assert "no longer works" in check([TEST], [attrs.evolve(HARMLESS_EDIT, new="App(no_such_option=1)")])
+
+
+def test_upgrade_step_that_is_no_longer_needed_is_reported():
+    assert "does not need the upgrade step" in check([TEST], [HARMLESS_EDIT])
+
+
+def test_upgrade_step_that_changes_nothing_is_rejected():
+    with pytest.raises(ValueError, match="no such text"):
+        check([TEST], [attrs.evolve(HARMLESS_EDIT, old="no such text")])
