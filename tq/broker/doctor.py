@@ -30,7 +30,7 @@ from tq.raft.membership.other_clusters import OtherClusters
 from tq.raft.snapshots import find_pending_id, read_verified
 from tq.statemachine import format_version
 from tq.statemachine.format_version import UnsupportedFormat
-from tq.statemachine.log_formats import CHECKSUMS_FORMAT
+from tq.statemachine.log_formats import OLDEST_LIVE
 from tq.store import keys
 from tq.store.lmdb_file import build_corruption_error, find_structure_problem
 from tq.store.lmdb_reader import StoreReader, open_reader
@@ -350,9 +350,9 @@ def _check_checksums(reader: StoreReader) -> Finding:
     """Report a store without row checksums. That is only a note, because an upgrade must not make doctor fail."""
     if reader.has_checksums:
         return Finding("checksums", "every row of the store has a checksum")
-    can_convert = keys.unpack_u64(reader.meta.get(keys.FORMAT)) >= CHECKSUMS_FORMAT
+    can_convert = keys.unpack_u64(reader.meta.get(keys.FORMAT)) >= OLDEST_LIVE
     text = (
         "the store has no row checksums, so it is unprotected against corrupt values. To add them, stop the broker and "
-        f"run `tq compact --config FILE`{'' if can_convert else ' after the downgrade window has ended'}"
+        f"run `tq compact --config FILE`{'' if can_convert else ' once this version has served the store'}"
     )
     return Finding("checksums", text, is_note=True)

@@ -24,6 +24,7 @@ from tq.sim.event_loop import EventLoop
 from tq.sim.host import ELECTION_MS, Host
 from tq.sim.network import SimNetwork
 from tq.sim.random import SeededRandom
+from tq.statemachine.log_formats import OLDEST_LIVE
 from tq.statemachine.views import queries
 
 START_WALL_MS = 1_700_000_000_000  # The default start time of VirtualClock
@@ -228,6 +229,8 @@ class SimCluster(EventLoop):
         self.logs.check_log(host.name, node.journal)
         if node.leader_term and self.leaders.record_leader(host.name, node.leader_term):
             self.committed.check_new_leader(host.name, node.leader_term, node.journal)
+        if host.broker is not None and host.broker.is_serving and host.broker.replica.machine.format < OLDEST_LIVE:
+            raise InvariantViolation(f"{host.name} serves a state of format {host.broker.replica.machine.format}")
         # Fail if a response to a client is overdue. Only the time in which the host was not paused counts.
         check_answered(host.clients, host.running_ms)
 

@@ -16,7 +16,6 @@ from tq.sim.cluster import SimCluster
 from tq.sim.faults import FaultInjector
 from tq.sim.random import SeededRandom
 from tq.statemachine.commands import Timer
-from tq.statemachine.log_formats import COMPACT_TOMBSTONES_FORMAT
 from tq.statemachine.tasks import tombstones
 from tq.statemachine.views import queries
 from tq.store import keys
@@ -42,8 +41,6 @@ def purge_under_faults(cluster: SimCluster, faults: FaultInjector, random: Seede
     """
     broker = cluster.broker(cluster.elect())
     txn = broker.txn
-    # The cluster keeps an older log format until it needs a newer one, and older tombstones record no queues.
-    may_lack_queues = broker.replica.machine.format < COMPACT_TOMBSTONES_FORMAT
     expected = {id: known for id in ids if (known := _read(txn, id)) is not None}
     window_end_ms = queries.log_time_ms(txn) + WINDOW_MS
     retention = RETENTIONS[random.below(len(RETENTIONS))]
@@ -62,7 +59,7 @@ def purge_under_faults(cluster: SimCluster, faults: FaultInjector, random: Seede
         for host in cluster.live():
             # A restarted node may not have applied the whole log yet, and so may not know the newest tasks.
             if host.broker is not None and host.broker.replica.machine.settings.tombstone_keep_ms == WINDOW_MS:
-                _check(host.name, host.broker.txn, expected, window_end_ms, may_lack_queues=may_lack_queues)
+                _check(host.name, host.broker.txn, expected, window_end_ms)
 
     def is_done() -> bool:
         leader = cluster.leader()
@@ -93,13 +90,9 @@ def _read(txn: ReadTxn, id: bytes) -> tuple[str, list[str]] | None:
     return None if tombstone is None else (tombstone.state.name.lower(), list(tombstones.queues_of(txn, id) or ()))
 
 
-def _check(
-    node: str, txn: ReadTxn, expected: dict[bytes, tuple[str, list[str]]], until_ms: int, *, may_lack_queues: bool
-) -> None:
+def _check(node: str, txn: ReadTxn, expected: dict[bytes, tuple[str, list[str]]], until_ms: int) -> None:
     may_forget = queries.log_time_ms(txn) >= until_ms
     for id, known in expected.items():
         actual = _read(txn, id)
-        if may_lack_queues and (tombstone := tombstones.find(txn, id)) is not None and tombstone.queues is None:
-            known = known[0], []
         if actual != known and not (actual is None and may_forget):
             raise InvariantViolation(f"{node} has {actual} for task {id.hex()} during retention, but it was {known}")

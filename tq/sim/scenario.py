@@ -27,7 +27,7 @@ from tq.sim.checkers.manifests import ManifestChecker
 from tq.sim.checkers.named_limits import NamedLimitChecker
 from tq.sim.checkers.permissions import check_permissions
 from tq.sim.checkers.queues import QueueChecker
-from tq.sim.checkers.replay import LogChecker, check_replay, find_upgrade
+from tq.sim.checkers.replay import LogChecker, check_replay
 from tq.sim.checkers.schedules import ScheduleChecker
 from tq.sim.checkers.steps import find_orphaned_history
 from tq.sim.checkers.values import ValueChecker
@@ -57,7 +57,6 @@ from tq.sim.workload.submitter import Submitter
 from tq.sim.workload.values import ValueReader, ValueWriter
 from tq.sim.workload.worker import Worker
 from tq.statemachine.commands import Timer
-from tq.statemachine.log_formats import SIGNAL_START_FORMAT
 from tq.statemachine.views import queries
 from tq.store import keys
 from tq.store.digest import state_digest
@@ -77,9 +76,7 @@ LOG_SHOWN_MAX = 30
 class Scenario:
     """The run for one seed, from empty disks to the final checks."""
 
-    def __init__(
-        self, seed: int, duration_ms: int = SCENARIO_MS, size: int = 3, *, is_old_format: bool = False
-    ) -> None:
+    def __init__(self, seed: int, duration_ms: int = SCENARIO_MS, size: int = 3) -> None:
         """Create the cluster, the fault injector, the checkers and the simulated clients.
 
         Faults last for ``duration_ms``.
@@ -94,7 +91,6 @@ class Scenario:
         self.cluster = SimCluster(seed, size, expected=(StorageFailed,))
         self.faults = FaultInjector(self.cluster, self.random.fork())
         self.workload = Workload(AnyNode(self.cluster), self.random.fork(), has_timeouts=self.random.below(2) == 0)
-        self.workload.is_old_format = is_old_format
         self.purged_count = 0
         self.accounts: list[FinalAccount] = []
         self.queues = QueueChecker()
@@ -118,7 +114,7 @@ class Scenario:
         """Create the simulated clients and workers for the features that the seed selects.
 
         One seed in two runs durable tasks that receive signals, and the others use named limits. Even seeds use stored
-        values. Odd seeds use batches and completion hooks, unless the cluster's old format would reject their workers.
+        values. Odd seeds use batches and completion hooks.
         """
         seed, workload = self.seed, self.workload
         actors: list[Actor] = [
@@ -140,7 +136,7 @@ class Scenario:
                 ValueReader(workload, "v1"),
                 ValueWriter(workload, "v2"),
             ]
-        elif not workload.is_old_format:
+        else:
             actors += [
                 ItemSubmitter(workload, "i1", may_purge=seed % 3 != 1),  # See the housekeeper below.
                 *[BatchWorker(workload, f"b{number}") for number in range(2)],
@@ -322,7 +318,6 @@ class Scenario:
                 self.workload.accounts,
                 self.accounts,
                 cancelled_ids=self.workload.event_log.task_ids(EventKind.CANCELLING),
-                upgrade_index=find_upgrade(entries, SIGNAL_START_FORMAT),
             ),
             *check_permissions(entries),
             *check_replay(entries, settings, history.reads, self.cluster.effects.digests, checkers),
@@ -332,12 +327,12 @@ class Scenario:
         ]
 
 
-def play(seed: int, duration_ms: int = SCENARIO_MS, size: int = 3, *, is_old_format: bool = False) -> Scenario:
+def play(seed: int, duration_ms: int = SCENARIO_MS, size: int = 3) -> Scenario:
     """Run and check the scenario for ``seed``. Any exception gets notes with the seed and the most recent faults.
 
     Raises ``AssertionError`` if a guarantee is violated. Other exceptions are bugs in the broker or the simulator.
     """
-    scenario = Scenario(seed, duration_ms, size, is_old_format=is_old_format)
+    scenario = Scenario(seed, duration_ms, size)
     try:
         scenario.play()
         violations = scenario.find_violations()

@@ -9,11 +9,10 @@ import pytest
 from tests.simulation.cluster.membership_changes import READY_MS, add, change, newcomers, shown, voters
 from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal, elect_among, leader_and_followers
 from tq import limits
-from tq.broker.cluster.format_gate import LEGACY_FORMAT
 from tq.broker.cluster_member import REMOVED_PEER_LINGER_MS
 from tq.broker.offline import rebuild
 from tq.config import PeerEntry
-from tq.errors import Backpressure, InvalidRequest, Unsupported
+from tq.errors import Backpressure, InvalidRequest
 from tq.protocol import messages as m
 from tq.raft.log.damage_messages import describe_removed_node
 from tq.raft.log.voter_lists import PATH, MemberState
@@ -337,7 +336,7 @@ def test_node_unreachable_from_a_member_is_not_added() -> None:
 
 
 def test_newly_added_node_does_not_block_additions() -> None:
-    """The new member has neither connected to the next one nor reported its supported formats."""
+    """The new member has not connected to the next one."""
     cluster = SimCluster(1)
     cluster.start_all()
     leader = cluster.elect()
@@ -347,34 +346,18 @@ def test_newly_added_node_does_not_block_additions() -> None:
         cluster.start(name)
     cluster.run_until(lambda: newcomers(cluster) == ["n4", "n5"], 5_000, "both wait")
     change(cluster, "add", "n4")
-    formats = cluster.broker(leader).remote_nodes.format_gate
-    formats.allowed_format, formats._applied_format = (
-        LEGACY_FORMAT,
-        lambda: LEGACY_FORMAT,
-    )  # No newer format has been used yet
-    formats.on_peer_changed("n4", True)
-    formats.on_peer_changed("n4", False)
     change(cluster, "add", "n5")
     assert cluster.broker(leader).node.membership.members == ["n1", "n2", "n3", "n4", "n5"]
 
 
 def test_dead_member_does_not_block_its_replacement() -> None:
-    """The dead member may be too old to read the new membership entry. If it returns, it stops at that entry."""
     cluster = SimCluster(1)
     cluster.start_all()
-    leader, dead, _ = leader_and_followers(cluster)
+    _, dead, _ = leader_and_followers(cluster)
     cluster.kill(dead)
-    formats = cluster.broker(leader).remote_nodes.format_gate
-    formats.allowed_format, formats._applied_format = (
-        LEGACY_FORMAT,
-        lambda: LEGACY_FORMAT,
-    )  # No newer format has been used yet
-    formats._newest_formats.pop(dead)  # This leader never saw the dead member
     cluster.add_host("n4")
     cluster.start("n4")
     cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
-    with pytest.raises(Unsupported, match=f"{dead} cannot be reached"):
-        change(cluster, "add", "n4")
     cluster.run(READY_MS)
     change(cluster, "add", "n4")
     change(cluster, "remove", dead)

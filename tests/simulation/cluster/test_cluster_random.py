@@ -13,7 +13,6 @@ import pytest
 
 from tests.simulation.cluster.cluster_scenario import play
 from tq import limits
-from tq.broker.cluster.format_gate import FormatGate
 from tq.model import cbor
 from tq.sim.checkers.ledgers import RESOLUTION, RUN, SIGNAL
 from tq.sim.scenario import Scenario
@@ -22,11 +21,12 @@ from tq.statemachine.commands import Op
 
 SHORT_SEEDS = range(20 if os.environ.get("TQ_LONG") else 12)
 SPECIAL_COMMANDS = {
-    Op.JOB_START: (2, limits.NAMES_MAX),  # Only a cluster with nodes of the first release uses it.
-    Op.DEPENDENTS_STEP: (4, limits.NAMES_MAX),  # Otherwise, a task needs more than 1,000 dependents.
-    Op.NAMES_FORGET: (6, 10),  # Otherwise, a cluster needs more than 32,000 queues or task types.
+    Op.DEPENDENTS_STEP: {"DEPENDENTS_SLICE": 1},  # Otherwise, a task needs more than 1,000 dependents.
+    Op.NAMES_FORGET: {"NAMES_MAX": 10},  # Otherwise, a cluster needs more than 32,000 queues or task types.
 }
-"""The commands that an ordinary scenario cannot reach, with the newest format and the limit on names that do."""
+"""The commands that an ordinary scenario cannot reach, with the limits that do."""
+UNUSED_COMMANDS = {Op.JOB_START, Op.FORMAT_UPGRADE}
+"""The commands that no leader proposes. The first is only replayed, and the second needs a newer format."""
 CHECKED_CASES = (
     "rate",
     "quota",
@@ -97,16 +97,15 @@ def test_short():
     ]
     checked = sum((checker.seen for checker in checkers), Counter())
     assert [case for case in CHECKED_CASES if not checked[case]] == [], f"some cases were never checked: {checked}"
-    missing = set(Op).difference(SPECIAL_COMMANDS, *map(committed_commands, scenarios))
+    missing = set(Op).difference(SPECIAL_COMMANDS, UNUSED_COMMANDS, *map(committed_commands, scenarios))
     assert not missing, "add requests for these commands to tq/sim/workload/"
 
 
 @pytest.mark.parametrize("op", SPECIAL_COMMANDS, ids=lambda op: op.name)
 def test_special_command_is_simulated(op: Op, monkeypatch: pytest.MonkeyPatch):
-    newest_format, names_max = SPECIAL_COMMANDS[op]
-    monkeypatch.setattr(FormatGate, "supported_range", lambda _self: [1, newest_format])
-    monkeypatch.setattr(limits, "NAMES_MAX", names_max)
-    assert op in committed_commands(play_scenario(5, 2_000, is_old_format=True))
+    for name, value in SPECIAL_COMMANDS[op].items():
+        monkeypatch.setattr(limits, name, value)
+    assert op in committed_commands(play_scenario(4, 2_000))
 
 
 def test_same_seed_gives_same_run():

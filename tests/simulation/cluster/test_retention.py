@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tq.broker.cluster.format_gate import FormatGate
-from tq.sim import retention
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.scenario import play
-from tq.statemachine.log_formats import COMPACT_TOMBSTONES_FORMAT
 from tq.statemachine.tasks import tombstones
 
 SEED, DURATION_MS = 1, 3_000
@@ -16,13 +13,6 @@ SEED, DURATION_MS = 1, 3_000
 
 def test_scenario_purges_tasks_and_expires_their_tombstones() -> None:
     assert play(SEED, DURATION_MS).purged_count > 0
-
-
-def test_scenario_passes_if_the_cluster_keeps_an_older_log_format(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(FormatGate, "supported_range", lambda _self: [1, COMPACT_TOMBSTONES_FORMAT - 1])
-    by_count = [section for section in retention.RETENTIONS if section.finished_keep_tasks == 5]
-    monkeypatch.setattr(retention, "RETENTIONS", by_count)
-    assert play(SEED, DURATION_MS, is_old_format=True).purged_count > 0
 
 
 def test_scenario_detects_a_purge_without_a_tombstone(monkeypatch: pytest.MonkeyPatch) -> None:

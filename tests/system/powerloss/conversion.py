@@ -11,7 +11,7 @@ from contextlib import closing
 
 from tq.broker.offline.compact import compact
 from tq.statemachine import format_version
-from tq.statemachine.log_formats import CHECKSUMS_FORMAT
+from tq.statemachine.log_formats import OLDEST_LIVE
 from tq.store.lmdb_store import LmdbStore
 from tq.store.tables import Table
 from tq.system import RealClock, RealDisk
@@ -23,7 +23,7 @@ INDEX = 9
 def main(root: str, ack_log: str, how: str) -> None:
     descriptor = os.open(ack_log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     with closing(LmdbStore.open(RealDisk(root), "store", RealClock())) as store:
-        format_version.save(store.txn, CHECKSUMS_FORMAT)
+        format_version.save(store.txn, OLDEST_LIVE)
         store.txn.put_many(Table.SPECS, ROWS)
         store.checkpoint(INDEX)
         os.write(descriptor, b"filled\n")

@@ -10,7 +10,6 @@ from tq.model.declared_options import DEFAULT_QUEUE, pin_queue
 from tq.model.task_spec import encode, parse
 from tq.protocol.access import restricted_names
 from tq.statemachine.apply import StateMachine
-from tq.statemachine.log_formats import MANIFESTS_FORMAT
 from tq.store.txn import ReadTxn
 
 
@@ -19,9 +18,7 @@ def resolve_queue(machine: StateMachine, requester: Requester, task: bytes) -> b
 
     Raises a ``TqError`` if the task is invalid, or if the caller may not use that queue.
     """
-    if requester.principal.queues.is_unrestricted or machine.format < MANIFESTS_FORMAT:
-        return task
-    if parse(task).queue != DEFAULT_QUEUE:
+    if requester.principal.queues.is_unrestricted or parse(task).queue != DEFAULT_QUEUE:
         return task
     queue = parse(machine.manifests.preview(task)).queue
     check_queues(requester, [queue])

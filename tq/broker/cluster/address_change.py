@@ -5,15 +5,14 @@
   entry.
 - The leader writes a member list with the addresses of all nodes, and with unchanged voters, incarnations and
   membership states. Every node then has the addresses after a restart, and passes them on to clients and workers.
-- A cluster whose log has no addresses uses ``cluster.peers``. Recording addresses prevents a downgrade, and
-  configuration files may legitimately differ, for example if a machine has two names. A node therefore announces
-  nothing unless its own address has changed, which it detects by saving the address in its data directory. A node with
-  a new data directory may be on another machine, so it always announces its address.
+- A cluster whose log has no addresses uses ``cluster.peers``. Configuration files may legitimately differ, for example
+  if a machine has two names. A node therefore announces nothing unless its own address has changed, which it detects by
+  saving the address in its data directory. A node with a new data directory may be on another machine, so it always
+  announces its address.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -36,17 +35,13 @@ ANNOUNCE_INTERVAL_MS: Final = 3_000
 class AddressAnnouncer:
     """Announces this node's address and handles the announcements of other nodes.
 
-    Args:
-        check_format: Returns the error that prevents writing entries that older versions cannot read, or None.
-
     Raises:
         StorageFailed: The address file cannot be read or written.
     """
 
-    def __init__(self, context: NodeContext, check_format: Callable[[], TqError | None]) -> None:
+    def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._address_book = context.router.address_book
-        self._check_format = check_format
         self._next_announce_ms = 0
         own_entry = self._address_book.own_entry
         self._encoded_own_address = b"" if own_entry is None else cbor.dumps([own_entry.peer, own_entry.client])
@@ -81,12 +76,7 @@ class AddressAnnouncer:
         # The saved address is unknown if this node started with an empty data directory, which is not a move.
         has_this_node_moved = self._is_own_change_unlogged and self._saved_address != UNKNOWN_ADDRESS
         needs_logging = self._address_book.has_unlogged_change or has_this_node_moved
-        # Older versions cannot read addresses in the log, so the first such entry needs every node to support it.
-        if (
-            context.node.is_leader
-            and needs_logging
-            and (self._address_book.has_logged_addresses or self._check_format() is None)
-        ):
+        if context.router.is_serving and needs_logging:
             with suppress(TqError):  # Another membership change is in progress.
                 addresses = {entry.id: (entry.peer, entry.client) for entry in self._address_book.nodes}
                 _, index = context.node.update_addresses(addresses)

@@ -1,8 +1,8 @@
 """The reports with which a corrupt node asks for a repair, and each member's record of them.
 
 A corrupt node sends its report every second, whether it is still serving or is quarantined (``server/peers.py``).
-Followers forward the report, because a quarantined node may not have the leader's address. Releases before 0.7.0 ignore
-it. ``leader/node_repair.py`` describes the repair.
+Followers forward the report, because a quarantined node may not have the leader's address.
+``leader/node_repair.py`` describes the repair.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Tells the leader that clients are reading from this follower, so that it does not batch the follower's updates.
 
 The leader cannot see those clients, because a follower serves reads, waits and subscriptions itself. The notices affect
-only latency. Releases before 0.6.0 ignore them and send none.
+only latency.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 An *outcome* is a CRC of the task counts by state and of the IDs that the entry has leased. Both are stored facts, so
 every release that can apply an entry computes the same outcome. Another definition would need another notice.
 
-Nodes send each other their new outcomes periodically. Releases before 0.6.0 ignore the notices and send none.
+Nodes send each other their new outcomes periodically.
 
 - A node stops only if a majority of the voters have the same outcome for an entry, and its own differs. That majority
   can continue without it.

@@ -11,7 +11,6 @@ from tq.broker.core.handler_table import handles
 from tq.broker.core.requester import Requester
 from tq.broker.replica.replica import Replica
 from tq.protocol import messages as m
-from tq.statemachine.log_formats import KEY_FILTER_FORMAT
 from tq.statemachine.views.failures import STEP_MS, FailureGroup, FailureSearch
 from tq.system import Clock
 
@@ -45,10 +44,8 @@ class FailureHandlers:
             self._cached_index = index
         visible = requester.principal.queues
         current_bucket = self._clock.wall_ms() // STEP_MS
-        # Using the filter in an older format would end the downgrade window.
-        has_key_filter = message.handled and self._replica.machine.format >= KEY_FILTER_FORMAT
         rows = [
-            _failure_row(group, current_bucket, message, has_key_filter)
+            _failure_row(group, current_bucket, message)
             for group in self._cached_search.groups.values()
             if group.queue in visible
         ]
@@ -61,7 +58,7 @@ class FailureHandlers:
         return (is_cheap and has_changed) or self._clock.monotonic_ms() >= self._cache_expires_ms
 
 
-def _failure_row(group: FailureGroup, current_bucket: int, request: m.Failures, has_key_filter: bool) -> dict[str, Any]:
+def _failure_row(group: FailureGroup, current_bucket: int, request: m.Failures) -> dict[str, Any]:
     """Build the response row for a group of tasks that failed with the same error.
 
     The group counts its failures in time buckets of equal length, in the field ``steps``. The row replaces that field
@@ -72,7 +69,7 @@ def _failure_row(group: FailureGroup, current_bucket: int, request: m.Failures, 
     del row["members"], row["unique_hashes"], row["steps"], row["handled_steps"]
     buckets = range(current_bucket - TREND_BUCKETS + 1, current_bucket + 1)
     row["lately"] = [group.steps.get(bucket, 0) for bucket in buckets]
-    row["is_retry_unsafe"] |= group.held_keys > 0 and not has_key_filter
+    row["is_retry_unsafe"] |= group.held_keys > 0 and not request.handled
     if not request.compensated:
         del row["compensated"]
     if not request.differing:
@@ -81,7 +78,7 @@ def _failure_row(group: FailureGroup, current_bucket: int, request: m.Failures, 
         del row["is_retry_unsafe"]
     if request.handled:
         row["lately_handled"] = [group.handled_steps.get(bucket, 0) for bucket in buckets]
-        row["needs_key_filter"] = has_key_filter and bool(group.unique_hashes)
+        row["needs_key_filter"] = bool(group.unique_hashes)
     else:
         del row["handled"], row["held_keys"]
     return row

@@ -53,7 +53,7 @@ class HookHandlers:
             )
             return
         views = self._visible(requester, message.remove)
-        if not views:  # The command would needlessly prevent a downgrade of a cluster that has never had a hook.
+        if not views:
             requester.send(m.HooksReply(rid, replica.applied_index, []))
             return
         queues = [view["queue"] for view in views]

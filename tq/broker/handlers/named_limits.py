@@ -26,7 +26,6 @@ from tq.statemachine import commands
 from tq.statemachine.commands.named_limits import SUBMITTER
 from tq.statemachine.limits import rejected_calls
 from tq.statemachine.limits.limit_changes import not_found
-from tq.statemachine.log_formats import OFFERED_LIMITS_FORMAT, RESUME_WAKES_FORMAT
 from tq.statemachine.views import limit_views
 
 CHANGE_BYTES: Final = 2_048
@@ -45,8 +44,6 @@ class LimitHandlers:
 
         A request without limits only asks whether the limit that the task has paused was resumed.
         """
-        if not message.uses and self._replica.machine.format < RESUME_WAKES_FORMAT:
-            raise InvalidRequest.of("uses", message.uses, "must name at least one limit")
         leases = self._leadership.leases
         leases.touch(message.session)
         if find_hidden_leases(self._replica.txn, leases, requester, [[message.id, message.fence]]):
@@ -111,9 +108,9 @@ class LimitHandlers:
 
     @handles(m.OfferLimit)
     def offer(self, requester: Requester, message: m.OfferLimit) -> None:
-        """Propose a submitter's declaration, unless it cannot apply or would end the downgrade window."""
+        """Propose a submitter's declaration, unless a worker declares that limit."""
         machine, rid = self._replica.machine, message.rid
-        if machine.format < OFFERED_LIMITS_FORMAT or message.name in machine.manifests.limits:
+        if message.name in machine.manifests.limits:
             requester.send(m.OfferLimitReply(rid, self._replica.applied_index))
             return
         command = commands.LimitsDeclare(SUBMITTER, [[message.name, message.kind, message.value]])

@@ -31,12 +31,11 @@ from tq.broker.handlers.conflicts import explain_conflicts
 from tq.broker.handlers.writes import WriteHandlers
 from tq.broker.leader.admission import Admission
 from tq.broker.leader.leadership import Leadership
-from tq.broker.leader.submit_batching import MERGEABLE_FORMAT
+from tq.broker.leader.submit_batching import are_independent
 from tq.broker.replica.replica import Replica
 from tq.errors import TqError
 from tq.model.declared_options import explicit_options
-from tq.model.task_options import FIRST_FORMAT, Option
-from tq.model.task_spec import format_of, parse
+from tq.model.task_spec import parse
 from tq.protocol import messages as m
 from tq.statemachine.access import scoped_submit
 from tq.statemachine.commands import Submit, SubmitScoped
@@ -46,11 +45,6 @@ REQUESTS_MAX: Final = 128
 
 _Request = tuple[Connection, m.SubmitTask, float]
 """A request with one small task, and the time of its arrival."""
-
-_INDEPENDENT_OPTIONS: Final = (Option.ORDER_KEY, Option.CONCURRENCY_KEY, Option.FAIR_KEY, Option.RATE_KEY)
-"""The options of later log formats with which a task has the same outcome in a batch as on its own."""
-_INDEPENDENT_FORMAT: Final = max(FIRST_FORMAT[option] for option in _INDEPENDENT_OPTIONS)
-_OTHER_FORMATS: Final = {option: first for option, first in FIRST_FORMAT.items() if option not in _INDEPENDENT_OPTIONS}
 
 
 class _BatchKey(NamedTuple):
@@ -129,9 +123,9 @@ class SingleSubmissions:
         if len(requests) == 1:
             self._handle_separately(requests)
         else:
-            # Usually all formats are mergeable, and one check of the whole list is much faster.
-            is_mergeable = self._has_mergeable_format([message.specs[0] for _, message, _ in requests])
-            for key, group in groupby(requests, partial(self._choose_batch, is_mergeable)):
+            # Usually all tasks are independent, and one check of the whole list is much faster.
+            is_independent = are_independent([message.specs[0] for _, message, _ in requests])
+            for key, group in groupby(requests, partial(self._choose_batch, is_independent)):
                 batch = list(group)
                 if key is None or not self._try_propose_together(key, batch):
                     self._handle_separately(batch)
@@ -144,16 +138,11 @@ class SingleSubmissions:
             )
             run_or_send_error(connection, message.rid, partial(submit, connection, message, arrived_s=arrived_s))
 
-    def _has_mergeable_format(self, specs: list[bytes]) -> bool:
-        # The proposer rejects a whole command if some node cannot read its format.
-        formats = _OTHER_FORMATS if self._replica.machine.format >= _INDEPENDENT_FORMAT else FIRST_FORMAT
-        return format_of(specs, formats) == MERGEABLE_FORMAT
-
-    def _choose_batch(self, is_format_checked: bool, request: _Request) -> _BatchKey | None:
+    def _choose_batch(self, is_known_independent: bool, request: _Request) -> _BatchKey | None:
         """Check a request's options and queue restrictions. Return None if it needs the ordinary handler."""
         connection, message, _arrived_s = request
         machine, scope = self._replica.machine, connection.principal.queues
-        if not is_format_checked and not self._has_mergeable_format(message.specs):
+        if not is_known_independent and not are_independent(message.specs):
             return None
         if scope.is_unrestricted:
             return _UNSCOPED
@@ -162,9 +151,7 @@ class SingleSubmissions:
         except TqError:
             return None
         task = machine.manifests.preview_parsed(submitted, message.specs[0])
-        is_scoped = scoped_submit.is_needed(
-            [submitted], has_groups=False, has_manifests=self._writes.may_have_manifests
-        )
+        is_scoped = scoped_submit.is_needed([submitted], has_groups=False, has_manifests=True)
         # A race for a unique key would fail the whole command, and a debounced task could replace another of the batch.
         if (is_scoped and (task.unique or task.debounce)) or self._writes.find_forbidden(connection, {0: task}):
             return None

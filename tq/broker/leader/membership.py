@@ -36,7 +36,6 @@ class MembershipManager:
         context: NodeContext,
         node_replacement: NodeReplacement,
         repair: NodeRepair,
-        format_error: Callable[[], TqError | None],
     ) -> None:
         self.join_requests = JoinRequests(context)
         # Returns the nodes whose connections this node currently rejects. This and the next function are placeholders,
@@ -52,8 +51,6 @@ class MembershipManager:
         self._log = context.log
         self._node_replacement = node_replacement
         self._repair = repair
-        # Returns an error while some node is too old to read membership changes, or else None.
-        self._format_error = format_error
 
     def plan(self, add: object, remove: object) -> dict[str, Any]:
         """Validate adding and removing these nodes, and describe the outcome without changing anything.
@@ -151,8 +148,6 @@ class MembershipManager:
         record = node.membership.records.get(name)
         index = node.membership.list_index  # A repeated request waits for the entry of the earlier one.
         if record is not None and record.state is not MemberState.LEAVING:
-            # Every node must run a version that supports membership changes.
-            self._check_format()
             self._check_quorum_without(name)
             node.membership.plan([], [name], node.is_unavailable)  # Raises if the removal is not possible.
             _, index = node.remove_member(name)
@@ -210,16 +205,6 @@ class MembershipManager:
             )
         self._node_replacement.check_quorum(remaining, f"cannot remove {name}")
 
-    def _check_format(self) -> None:
-        """Raise an error if some node runs a version that is too old for membership changes.
-
-        A change writes a member list with addresses to the log, and an old node stops when it meets such an entry. If
-        the log already has one, any old node has already stopped, so the check is skipped.
-        """
-        rejection = None if self._address_book.has_logged_addresses else self._format_error()
-        if rejection is not None:
-            raise rejection
-
     def _check_can_join(self, name: str, entries: Sequence[PeerEntry]) -> JoinRequest:
         """Validate that the node ``name`` can be added to the cluster now, and return its join request.
 
@@ -268,7 +253,6 @@ class MembershipManager:
             raise InvalidRequest(
                 f"cannot add {name}: {obstacle.member} cannot reach it at {entry.peer}: {obstacle.reason}"
             )
-        self._check_format()
         return request
 
 

@@ -10,8 +10,10 @@ Invariants:
 - Every callback is called exactly once. It gets the command's result when this node applies the entry at the term and
   index at which it was proposed. It gets an error if that entry or leadership is lost.
 - The queue is limited in commands and bytes. Beyond that, ``propose`` raises Backpressure and stores nothing.
-- No entry has a format that some voter cannot read (``cluster/format_gate.py``). Commands that need such a format are
-  rejected individually. Commands that only benefit from a newer format get it as soon as all voters support it.
+- Every entry has at least the format ``OLDEST_LIVE``, so a leader's first entry raises an older state to it. Commands
+  stay queued until ``cluster/old_node_guard.py`` allows that.
+- No entry has a newer format that some voter cannot read (``cluster/format_gate.py``). Commands that need such a format
+  are rejected individually.
 
 One entry per command was rejected, because it reaches an eighth of the throughput.
 """
@@ -26,7 +28,8 @@ from typing import Final, NamedTuple
 import attrs
 
 from tq import limits
-from tq.broker.cluster.format_gate import FormatGate
+from tq.broker.cluster.format_gate import FormatGate, find_required_format
+from tq.broker.cluster.old_node_guard import OldNodeGuard
 from tq.broker.leader.pipeline import Pipeline
 from tq.broker.leader.submit_batching import Done, merge_submissions
 from tq.broker.replica.log_time import LogTime
@@ -34,12 +37,8 @@ from tq.errors import Backpressure, BrokerUnavailable, NotLeader, PayloadTooLarg
 from tq.raft.node import Node
 from tq.statemachine import format_version
 from tq.statemachine.apply import encode_entry
-from tq.statemachine.commands import Command, SubmitGroups
+from tq.statemachine.commands import Command
 
-FORMAT_OFFSET: Final = 1
-"""The position of the format in an encoded entry, which starts with the array header 0x83 and a one-byte format."""
-
-WORKFLOWS_FORMAT: Final = SubmitGroups.SINCE
 HELD_BYTES_MAX: Final = 16 * limits.KIB  # More would noticeably delay the command whose entry they join.
 
 
@@ -74,7 +73,13 @@ class Proposer:
     """
 
     def __init__(
-        self, node: Node, log_time: LogTime, format_gate: FormatGate, pipeline: Pipeline, wake: Callable[[], None]
+        self,
+        node: Node,
+        log_time: LogTime,
+        format_gate: FormatGate,
+        guard: OldNodeGuard,
+        pipeline: Pipeline,
+        wake: Callable[[], None],
     ) -> None:
         """``wake`` schedules the next iteration of the node's loop, which proposes the queued commands."""
         self.before_entry: Callable[[], None] = lambda: None
@@ -84,6 +89,7 @@ class Proposer:
         self.accepted_count = 0
         self._node = node
         self._format_gate = format_gate
+        self._guard = guard
         self._log_time = log_time
         self._wake = wake
         self._queue: deque[Proposal] = deque()
@@ -157,17 +163,15 @@ class Proposer:
         """
         if not self._queue or not self.has_work or not self._node.is_leader:
             return False
-        if self._node.transfer_target is not None:
+        if self._node.transfer_target is not None or not self._guard.may_write():
             return False
         self.held_count = 0
         self._is_forming_entry = True  # The added commands need no further turn.
         self.before_entry()
         self._is_forming_entry = False
         batch, operations = self._take_batch()
-        merged, data = self._encode_entry(batch)
         has_rejected = False
-        # The entry needs a newer log format, which a voter that runs an older version may be unable to read.
-        if data[FORMAT_OFFSET] > self._format_gate.allowed_format:
+        if self._format_gate.entry_format < format_version.FORMATS[-1]:
             supported = self._reject_unsupported(batch)
             has_rejected, batch = len(supported) < len(batch), supported
             if not batch:
@@ -175,7 +179,7 @@ class Proposer:
                 if self._queue:
                     self._wake()
                 return True
-            merged, data = self._encode_entry(batch)
+        merged, data = self._encode_entry(batch)
         while len(data) > limits.ENTRY_BYTES_MAX:
             # The batch was sized from estimates, so the entry can be too large. Halve the batch until it fits. A single
             # command that is too large is rejected, so that it cannot stop the node.
@@ -204,26 +208,17 @@ class Proposer:
         return merged, encode_entry(self._log_time.next_ms(), commands, self._format_for(commands))
 
     def _format_for(self, commands: list[Command]) -> int:
-        """Return the log format version in which to encode an entry with these commands.
-
-        Each command needs a minimum format. Some commands also behave better under the rules of a newer, *preferred*
-        format. Applying an entry in that format upgrades the state to those rules, so it is used if all voters can read
-        it.
-        """
-        required = format_version.required_format(commands)
-        if required < WORKFLOWS_FORMAT:  # Commands that fit an older format than this gain nothing from a newer one.
-            return required
-        if self._format_gate.allowed_format >= format_version.FORMATS[-1]:
-            # The state has already been upgraded to the newest rules, which then apply to entries of every format.
-            return required
-        preferred = format_version.preferred_format(commands)
-        return preferred if preferred > required and self._format_gate.format_error(preferred) is None else required
+        """Return the format of the state, unless one of these commands needs a newer one."""
+        format_ = self._format_gate.entry_format
+        if format_ == format_version.FORMATS[-1]:
+            return format_
+        return max(format_, *map(find_required_format, commands))
 
     def _reject_unsupported(self, batch: list[Proposal]) -> list[Proposal]:
         """Reject the commands whose format some voter cannot read, and return the others."""
         supported: list[Proposal] = []
         for proposal in batch:
-            rejection = self._format_gate.format_error(proposal.command.format)
+            rejection = self._format_gate.format_error(find_required_format(proposal.command))
             if rejection is None:
                 supported.append(proposal)
             else:
@@ -291,7 +286,7 @@ class Proposer:
 
     @property
     def has_work(self) -> bool:
-        """Whether the next turn will propose an entry."""
+        """Whether a queued command is ready for an entry, and the pipeline has room for it."""
         if len(self._queue) == self.held_count:
             return False
         if not self._pipeline.entries:

@@ -9,7 +9,7 @@ Rules:
 - Only adjacent submissions are merged, so the order of commands is preserved. Atomic submissions are never merged.
 - Only small submissions are merged. A large one gains nothing, and one task with a key or a delay would send the whole
   command down the state machine's slower path.
-- Submissions that need a newer log format are not merged, because dependencies between tasks are validated per request.
+- Only independent tasks are merged, because dependencies between tasks are validated per request.
 - A merged command stays within ``BATCH_TASKS_MAX``.
 
 Rejected alternative: merging in the state machine. The log would still contain all the commands, and every node would
@@ -23,12 +23,31 @@ from typing import Final
 
 from tq import limits
 from tq.errors import TqError
+from tq.model.task_options import Option
+from tq.model.task_spec import format_of
 from tq.statemachine.commands import Command, Submit
 
 Done = Callable[[object, int], None]
 
 SMALL_TASKS_MAX: Final = 16
-MERGEABLE_FORMAT: Final = 1
+_DEPENDENT_OPTIONS: Final = frozenset(
+    {
+        Option.DEPENDS_ON,
+        Option.INPUTS,
+        Option.UNIQUE_MS,
+        Option.DEBOUNCE,
+        Option.PROMISE,
+        Option.KEPT_FOR,
+        Option.UNDO_AFTER_MS,
+        Option.LIMITS,
+    }
+)
+"""The options with which a task's outcome may depend on the other tasks of its command."""
+
+
+def are_independent(specs: list[bytes]) -> bool:
+    """Return whether each of these encoded tasks has the same outcome in a batch as on its own."""
+    return format_of(specs, dict.fromkeys(_DEPENDENT_OPTIONS, 2)) == 1
 
 
 def merge_submissions(commands: list[tuple[Command, Done]]) -> list[tuple[Command, Done]]:
@@ -67,11 +86,7 @@ def merge_submissions(commands: list[tuple[Command, Done]]) -> list[tuple[Comman
 
 
 def _can_merge(command: Submit) -> bool:
-    """Return whether a submission may be merged with others: it is small, not atomic, and uses the oldest log format.
-
-    A submission that needs a newer format can have dependencies between its tasks, which are validated per request.
-    """
-    return not command.atomic and len(command.specs) <= SMALL_TASKS_MAX and command.format == MERGEABLE_FORMAT
+    return not command.atomic and len(command.specs) <= SMALL_TASKS_MAX and are_independent(command.specs)
 
 
 class _ResultSplitter:

@@ -4,7 +4,7 @@ The store is replaced with a copy of itself, in the same way as with a snapshot.
 index, so the journal is not involved. A crash leaves either the old file or the new one, and the next start or
 compaction deletes an unfinished copy.
 
-The copy gains row checksums if the store has none and its log format already rules out a downgrade.
+The copy gains row checksums if the store has none, unless the node may still return to an old release.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tq.broker.offline.read_tasks import lock_data_dir
 from tq.broker.replica import damage_marker
 from tq.errors import DiskFull, StorageFailed
 from tq.statemachine import format_version
-from tq.statemachine.log_formats import CHECKSUMS_FORMAT
+from tq.statemachine.log_formats import OLDEST_LIVE
 from tq.store.lmdb_copy import LmdbCopy
 from tq.store.lmdb_store import LmdbStore
 from tq.store.store import STORE_DIRECTORY, STORE_FORMAT
@@ -74,7 +74,7 @@ def replace_with_copy(
     Raises DataDamaged, StorageFailed, Unsupported or OSError.
     """
     intake = target.intake()
-    with_checksums = source.format == STORE_FORMAT or format_version.load(source.txn) >= CHECKSUMS_FORMAT
+    with_checksums = source.format == STORE_FORMAT or format_version.load(source.txn) >= OLDEST_LIVE
     with ExitStack() as undo:
         undo.callback(intake.drop)
         with closing(source.copy()) as copy:

@@ -14,7 +14,7 @@ from tq.raft.log.journal import FIRST_BASE_INDEX
 from tq.raft.offline_reader import OfflineLogReader
 from tq.statemachine.apply import Settings, StateMachine
 from tq.statemachine.format_version import UnsupportedFormat
-from tq.statemachine.log_formats import CHECKSUMS_FORMAT
+from tq.statemachine.log_formats import OLDEST_LIVE
 from tq.store.lmdb_store import LmdbStore
 from tq.store.store import STORE_DIRECTORY, Store, StoreFull
 from tq.system import RealDisk
@@ -110,7 +110,7 @@ def _apply_entries(log: OfflineLogReader, store: LmdbStore, *, persist: bool, be
         if data:
             old_format = machine.format
             apply_entry(machine, index, data)
-            if old_format < CHECKSUMS_FORMAT <= machine.format:
+            if old_format < OLDEST_LIVE <= machine.format:
                 store.add_checksums_if_small()
         last_index = index
         if persist and store.dirty_bytes >= limits.CHECKPOINT_DIRTY_BYTES_MAX:

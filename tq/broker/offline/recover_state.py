@@ -22,11 +22,10 @@ from tq.raft.offline_reader import OfflineLogReader
 from tq.raft.snapshots import find_pending_id, read_verified
 from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.commands import Cancel, Command, Submit, SubmitGroups
-from tq.statemachine.log_formats import CHECKSUMS_FORMAT
+from tq.statemachine.log_formats import OLDEST_LIVE
 from tq.statemachine.salvage.rehearsal import rehearse
 from tq.statemachine.salvage.repair import repair
 from tq.statemachine.salvage.rows import Losses
-from tq.store import keys
 from tq.store.lmdb_reader import StoreReader
 from tq.store.lmdb_store import LmdbStore
 from tq.store.tables import Table
@@ -109,8 +108,7 @@ class StateRecovery:
 
     def _copy_rows(self, reader: StoreReader) -> bool:
         intake = self._store.intake()
-        with_checksums = reader.has_checksums or keys.unpack_u64(reader.meta.get(keys.FORMAT)) >= CHECKSUMS_FORMAT
-        intake.write_rows(reader.read_rows(), with_checksums=with_checksums)
+        intake.write_rows(reader.read_rows(), with_checksums=True)
         intake.finish(reader.applied_index)
         problems = [f"{'corrected' if damage.is_corrected else 'lost'}: {damage}" for damage in reader.damage]
         if not problems and self._disk.exists(damage_marker.PATH):
@@ -171,7 +169,8 @@ class StateRecovery:
 
         def apply(command: Command, time_ms: int) -> object:
             index = max(machine.index, self._store.checkpointed_index) + 1
-            return apply_entry(machine, index, encode_entry(time_ms, [command], machine.format)).responses[0]
+            entry = encode_entry(time_ms, [command], max(OLDEST_LIVE, machine.format))
+            return apply_entry(machine, index, entry).responses[0]
 
         return apply
 

@@ -25,7 +25,6 @@ from tq.broker.offline.backup_file import BackupHeader, Stream, read_header, rea
 from tq.broker.offline.read_tasks import retry_if_full
 from tq.broker.offline.recover_state import NO_LOSS, AcceptedLoss
 from tq.broker.offline.stopped_node import LogPosition, open_stopped_node
-from tq.broker.replica.snapshot_install import add_missing_checksums
 from tq.broker.server.addresses import UNIX_SOCKET_NAME
 from tq.errors import ConfigError
 from tq.raft.log import checksummed_file
@@ -36,6 +35,7 @@ from tq.statemachine.access.keyring import Keyring
 from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.attempts.session_state import load_sessions
 from tq.statemachine.commands import SessionClose
+from tq.statemachine.log_formats import OLDEST_LIVE
 from tq.store import keys
 from tq.store.lmdb_store import LmdbStore
 from tq.store.store import STORE_DIRECTORY, Store
@@ -130,7 +130,7 @@ def restore(
         for data in read_state(stream, header):
             intake.write(data)
         intake.finish(header.index)
-        add_missing_checksums(intake)
+        intake.add_checksums(lambda _size: None)
         store.adopt(intake)()
         return header, []
 
@@ -320,7 +320,7 @@ def _try_prepare_new_cluster(store: Store, wall_ms: int, *, with_keys: bool) -> 
     machine = StateMachine(txn)
     # Each session is closed by its own entry. These entries take the indexes just below ``last_index``.
     for index, session in enumerate(sessions, last_index - len(sessions)):
-        machine.apply(index, encode_entry(wall_ms, [SessionClose(session)]))
+        machine.apply(index, encode_entry(wall_ms, [SessionClose(session)], max(OLDEST_LIVE, machine.format)))
         if store.dirty_bytes >= limits.CHECKPOINT_DIRTY_BYTES_MAX:
             store.checkpoint(index)
     txn.delete(Table.META, keys.CLUSTER)

@@ -26,7 +26,7 @@ from tq import limits
 from tq.broker.core.background import BackgroundRunner
 from tq.broker.replica.entry_failure import EntryFailed, apply_entry
 from tq.statemachine.apply import StateMachine
-from tq.statemachine.log_formats import CHECKSUMS_FORMAT
+from tq.statemachine.log_formats import OLDEST_LIVE
 from tq.statemachine.results import ApplyResult
 from tq.store.store import Store, StoreFull, StoreStatistics
 from tq.store.txn import ReadTxn
@@ -189,13 +189,13 @@ class Applier:
             return self._run(entry)
 
     def _run(self, entry: LogEntry) -> ApplyResult:
-        """Pass an entry to the state machine, and add row checksums as soon as the log format rules out a downgrade."""
+        """Pass an entry to the state machine, and add row checksums once old releases cannot open the state anyway."""
         try:
             applied = apply_entry(self.machine, entry.index, entry.data)
         except EntryFailed as failure:
             self._failure = failure
             raise
-        if self._conversion_tried_at != self.store.committed_index and self.machine.format >= CHECKSUMS_FORMAT:
+        if self._conversion_tried_at != self.store.committed_index and self.machine.format >= OLDEST_LIVE:
             self._conversion_tried_at = self.store.committed_index
             self.store.add_checksums_if_small()
         return applied

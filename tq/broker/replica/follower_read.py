@@ -14,7 +14,7 @@ from tq.broker.core.principal import ADMIN_KEY_FILE_CLIENT
 from tq.broker.core.requester import Requester
 from tq.broker.replica.applier import Applier
 from tq.broker.replica.result_waiters import WaitRegistry
-from tq.errors import BrokerUnavailable, TqError, Unsupported, from_wire
+from tq.errors import BrokerUnavailable, TqError, from_wire
 from tq.protocol import messages as m
 
 CATCH_UP_TIMEOUT_MS: Final = 3_000
@@ -83,9 +83,7 @@ class FollowerRead:
         The waiting callers are notified once this node has applied that index, or when an error occurs.
         """
         if isinstance(message, m.ErrorReply):
-            error = from_wire(message.error)
-            # A leader of 0.1.0 lacks this request. It has no API keys to catch up with, so that counts as success.
-            self._finish(None if isinstance(error, Unsupported) else error)
+            self._finish(from_wire(message.error))
         elif isinstance(message, m.KeysReply) and message.index <= self._applier.applied_index:
             self._finish(None)
         elif isinstance(message, m.KeysReply):

@@ -20,7 +20,7 @@ from tq.errors import StorageFailed
 from tq.model.status import ByteProgress
 from tq.observability.progress import estimate_progress
 from tq.raft.snapshots import DIRECTORY, SnapshotId, complete_path, find_pending_id, read_verified
-from tq.statemachine.log_formats import CHECKSUMS_FORMAT
+from tq.statemachine.log_formats import OLDEST_LIVE
 from tq.store import keys
 from tq.store.store import CopyAborted, Store, StoreIntake
 from tq.system import Disk
@@ -71,8 +71,8 @@ class SnapshotLoader:
 
 
 def add_missing_checksums(intake: StoreIntake, on_progress: Callable[[int], None] = lambda _size: None) -> None:
-    """Add row checksums to a finished snapshot or backup if its log format already rules out a downgrade."""
-    if keys.unpack_u64(intake.read_meta(keys.FORMAT)) >= CHECKSUMS_FORMAT:
+    """Add row checksums to a finished snapshot, unless this node may still return to an old release."""
+    if keys.unpack_u64(intake.read_meta(keys.FORMAT)) >= OLDEST_LIVE:
         intake.add_checksums(on_progress)
 
 

@@ -60,7 +60,7 @@ class Resolution:
 
 
 TYPE_RESOLUTION: Final = Resolution(300_000, 12)
-"""The resolution for task types. Older nodes send and expect these steps."""
+"""The resolution for task types. Nodes of all releases must agree on these steps."""
 QUEUE_RESOLUTIONS: Final = {HOUR: Resolution(60_000, 60, (5, 15, 60)), DAY: Resolution(900_000, 96, (24, 96))}
 
 
@@ -210,7 +210,7 @@ def _combine(parts: Sequence[Measurements]) -> Measurements:
 def merge_timings(nodes: Sequence[NodeHistory], time_span: int, now_ms: int) -> ClusterHistory:
     """Return the cluster's wait and run time percentiles over the last ``HOUR`` or ``DAY``.
 
-    Each node reports histograms per time interval (``step``), except for nodes of older versions.
+    Each node reports histograms per time interval (``step``).
 
     The result's ``timings`` has a row for each interval in which tasks completed. Percentiles of intervals cannot be
     averaged, so ``timing_totals`` has separate rows for several longer periods that end now.

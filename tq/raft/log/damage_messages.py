@@ -60,7 +60,6 @@ def describe_replaced_directory(node_id: str) -> str:
 
 
 def describe_empty_directory(node_id: str) -> str:
-    # Clients of version 0.3.0 recognize this case by the substring "tq cluster add NODE", so keep that command.
     return (
         f"{node_id} cannot rejoin the cluster, because its data directory is empty. Check that its disk is mounted, "
         "and put the original directory back, but never an older copy of it. If it is lost, run `tq cluster add "

@@ -107,17 +107,14 @@ def check_accounts(
     accounts: list[FinalAccount],
     *,
     cancelled_ids: Container[bytes] = (),
-    upgrade_index: int = 0,
 ) -> Iterator[Violation]:
     """Yield all violations.
 
-    ``cancelled_ids`` has the tasks that the log shows were cancelled while running. ``upgrade_index`` is the log index
-    from which the cluster used SIGNAL_START_FORMAT. Older formats leave a signal unread if another task has the key.
+    ``cancelled_ids`` has the tasks that the log shows were cancelled while running.
     """
     # A retry ignores unique keys, so two tasks may then hold one key and receive its signals independently.
     shared_keys = {history.keys[one.id] for one in history.interventions if one.is_retry}
-    exempt = [one for one in accounts if one.key in shared_keys and _claim_index(one.fence) < upgrade_index]
-    yield from _check_delivery(history, accounts, {entry for account in exempt for entry in account.unread})
+    yield from _check_delivery(history, accounts)
     # A cancellation releases the key. If the task still completes, its replacement may already have later signals.
     released_keys = {key for id, key in history.keys.items() if id in cancelled_ids}
     yield from _check_order(history, accounts, shared_keys | released_keys)
@@ -129,16 +126,14 @@ def check_accounts(
             yield Violation("continued", account.id.hex(), f"the task's runs were {runs}")
 
 
-def _check_delivery(
-    history: AccountHistory, accounts: list[FinalAccount], may_stay_unread: set[str]
-) -> Iterator[Violation]:
+def _check_delivery(history: AccountHistory, accounts: list[FinalAccount]) -> Iterator[Violation]:
     received = Counter(entry for account in accounts for entry in account.ledger)
     unread = Counter(entry for account in accounts for entry in account.unread)
     for signal in history.signals:
         count = received[signal.entry] + unread[signal.entry]
         if not _is_possible(count, [signal]):
             yield Violation("signal", signal.key, f"{signal.entry} was {signal.verdict}, but exists {count} times")
-        elif unread[signal.entry] and signal.is_with_start and signal.entry not in may_stay_unread:
+        elif unread[signal.entry] and signal.is_with_start:
             yield Violation("signal", signal.key, f"{signal.entry} is unread, but no task was started for it")
 
 

@@ -72,16 +72,6 @@ def check_replay(
         yield Violation("read", by_index[index][0].id, f"a read was served at index {index}, which was never committed")
 
 
-def find_upgrade(entries: Sequence[Entry], log_format: int) -> int:
-    """Return the index of the first entry in ``log_format`` or a newer one, or else the index after the last entry."""
-    for entry in entries:
-        if entry.data:
-            entry_format, _time_ms, _commands = cbor.loads_entry(entry.data)
-            if entry_format >= log_format:
-                return entry.index
-    return entries[-1].index + 1
-
-
 def _read_commands(data: bytes) -> list[Command | TqError]:
     """Return the commands of an entry, without their audit wrappers."""
     _format, _time_ms, arrays = cbor.loads_entry(data)

@@ -66,7 +66,7 @@ class AccountWorker(SessionWorker[_Run]):
             name = f"{run.number}.{len(run.entries)}"
             self._report(run, Outcome.PAUSE, Divergence(len(run.entries) - 1, name, [name], Cause.BLOCKED).to_body())
         elif len(run.entries) >= ROWS_PER_RUN:
-            has_options = run.number % 2 and not self.workload.is_old_format
+            has_options = run.number % 2
             options = [list(RunOptions(priority=PRIORITIES[run.number // 2 % len(PRIORITIES)]))] if has_options else []
             self._report(run, Outcome.CONTINUE, [JSON, _encode_ledger(run), *options])
         elif run.entries and not is_draining and self.chance(15):

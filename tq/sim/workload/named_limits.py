@@ -78,7 +78,7 @@ class LimitedSubmitter(Actor):
             QUEUES[below(len(QUEUES))],
             100 + 50 * below(2),
             retry=Retry(3, 100),
-            timeout_ms=2_000 if self.chance(50) or self.workload.is_old_format else None,
+            timeout_ms=2_000 if self.chance(50) else None,
             fair_key=tenant if self.chance(30) else None,
             limits=tuple([use for use in uses if self.chance(60)]),
         )
@@ -106,14 +106,12 @@ class LimitedWorker(SessionWorker[_Run]):
 
     def __init__(self, workload: Workload, name: str) -> None:
         declared = [[limit, str(value.kind), str(value)] for limit, value in LIMITS.items()]
-        manifest = _build_manifest(0, publishes_options=not workload.is_old_format)
+        manifest = _build_manifest(0)
         super().__init__(workload, name, [TYPE], QUEUES, SLOTS, limits=declared, manifest=manifest)
 
     def act(self) -> None:
         if not self.workload.is_draining and self.chance(1):
-            self.redeploy(
-                manifest=_build_manifest(self.random.below(VERSIONS), publishes_options=not self.workload.is_old_format)
-            )
+            self.redeploy(manifest=_build_manifest(self.random.below(VERSIONS)))
         super().act()
 
     def choose_free_slots(self) -> int | None:
@@ -174,18 +172,16 @@ class LimitedWorker(SessionWorker[_Run]):
             else:
                 self.report(run, Outcome.SNOOZE, 100)
 
-        error = "RateLimitError: 429" if pause and not self.workload.is_old_format else ""
+        error = "RateLimitError: 429" if pause else ""
         settlement = Settlement(run.id, run.fence, number, used, self.chance(10), pause, error)
         run.request = (on_reply, m.SettleLimits, (self.session, [settlement.to_wire()]))
 
 
-def _build_manifest(version: int, *, publishes_options: bool) -> list[Any]:
+def _build_manifest(version: int) -> list[Any]:
     """Return the manifest of one version of the workers' app. Each publishes another timeout."""
     options = encode(Spec(bytes(16), TYPE, b"", QUEUES[0], timeout_ms=2_001 + version))
     limits = [LimitDeclaration(name, value.kind, str(value)) for name, value in LIMITS.items()]
-    return Manifest([TaskDeclaration(TYPE, QUEUES[0], options)], limits, publishes_options=publishes_options).to_wire(
-        {TYPE: 1}
-    )
+    return Manifest([TaskDeclaration(TYPE, QUEUES[0], options)], limits, publishes_options=True).to_wire({TYPE: 1})
 
 
 def _ignore(_reply: Any) -> None:

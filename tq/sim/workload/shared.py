@@ -136,7 +136,6 @@ class Workload:
     is_draining: bool = False
     uses_advanced_features: bool = False
     """Whether to use dependencies, inputs, groups, limits and schedules, which the first release does not support."""
-    is_old_format: bool = False  # The cluster stays at the log format of an earlier release.
     is_calm: bool = False  # Few tasks are submitted, so claims wait and are woken individually.
 
     @property

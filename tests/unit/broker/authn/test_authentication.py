@@ -12,7 +12,6 @@ from tq.auth import api_keys
 from tq.auth.api_keys import ApiKey
 from tq.auth.logins import LOGIN_MS
 from tq.broker.core.principal import ADMIN_KEY_FILE_CLIENT, KEYLESS_LOCAL_CLIENT, UNAUTHENTICATED, UNRESTRICTED
-from tq.broker.leader.services import incremental
 from tq.errors import InvalidRequest, PermissionDenied, SessionLost, Unauthenticated, Unsupported
 from tq.protocol import messages as m
 from tq.sim.random import SeededRandom
@@ -259,20 +258,6 @@ def test_audit_log_records_changes_with_their_actor() -> None:
     assert admin.call(m.Audit, None, {"by": "ben"}).rows == []
     with pytest.raises(InvalidRequest):
         admin.call(m.Audit, None, {"who": "ben"})
-
-
-def test_upgraded_cluster_without_keys_writes_no_audit_records(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This keeps a downgrade possible."""
-    monkeypatch.setattr(incremental, "next_format_upgrade", lambda *_: None)
-    rig = BrokerRig()
-    peer = rig.connect()
-    peer.call(m.SetQueue, b"o" * 16, "mail", {"paused": True}, "ana")
-    peer.call(m.PurgeTasks, b"p" * 16, [task_id(1)])
-    peer.call(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
-    assert rig.broker.replica.applier.machine.format == 2
-    make_key(peer, "ci", "submit")
-    peer.call(m.SetQueue, b"q" * 16, "mail", {"paused": False}, "ana")
-    assert [row["what"] for row in peer.call(m.Audit).rows] == ["queue.set", "key.create"]
 
 
 def test_new_cluster_audits_changes_before_it_has_keys() -> None:

@@ -10,7 +10,7 @@ from tests.unit.broker.authn.guarded import make_key
 from tests.unit.broker.authz.restricted import OTHER, VISIBLE, Both
 from tests.unit.broker.rig import task, task_id
 from tq.auth.permissions import key_value_prefix
-from tq.broker.leader.services import incremental
+from tq.broker.leader.proposer import Proposer
 from tq.errors import Backpressure, Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
 from tq.model.enums import PROMISE_SCHEMA_HEADER, SubmitOutcome
 from tq.model.task_spec import JSON, ON_DONE
@@ -142,12 +142,13 @@ def test_purged_task_or_group_of_a_visible_queue_is_reported_as_purged(both: Bot
 def test_duplicate_of_a_purged_task_is_identified_only_in_a_visible_queue(
     records_queue: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if not records_queue:
-        monkeypatch.setattr(incremental, "next_format_upgrade", lambda *_: None)
-    both = Both()
-    for number, queue in ((5, "secret"), (6, "mail.a")):
-        both.admin.submit(task(number, queue=queue, unique=(queue, 1), unique_ms=600_000))
-        purge(both, task_id(number))
+    with monkeypatch.context() as patch:
+        if not records_queue:  # The tombstones of release 0.4.0 have no queue.
+            patch.setattr(Proposer, "_format_for", lambda _self, _commands: 5)
+        both = Both()
+        for number, queue in ((5, "secret"), (6, "mail.a")):
+            both.admin.submit(task(number, queue=queue, unique=(queue, 1), unique_ms=600_000))
+            purge(both, task_id(number))
     hidden, visible = both.ana.submit(
         task(7, queue="mail.a", unique=("secret", 1), unique_ms=600_000),
         task(8, queue="mail.a", unique=("mail.a", 1), unique_ms=600_000),

@@ -7,17 +7,16 @@ from typing import Any
 
 import pytest
 
+from tests.simulation.cluster.next_format import NEXT, add_next_format
 from tests.simulation.cluster.three_brokers import NAMES, Brokers
-from tq.broker.cluster.format_gate import LEGACY_FORMAT, FormatGate
+from tests.unit.broker.rig import task
+from tq.broker.cluster.format_gate import FormatGate
 from tq.broker.leader.services import incremental
 from tq.errors import BrokerUnavailable, TqError, Unsupported, from_wire
 from tq.protocol import messages as m
 from tq.sim.clock import VirtualClock
-from tq.statemachine import decode, format_version
-from tq.statemachine.commands import QueueSet
-
-NEXT = format_version.FORMATS[-1] + 1
-"""A format that no release supports yet."""
+from tq.statemachine import format_version
+from tq.statemachine.log_formats import FORMAT, OLDEST_LIVE
 
 
 class Rig:
@@ -59,7 +58,7 @@ def test_node_without_a_format_report_must_be_upgraded(rig: Rig, reported: objec
     assert isinstance(rejection, Unsupported)
     assert rejection.detail == {"nodes": ["n2", "n3"]}
     assert "Upgrade n2 and n3" in rejection.message
-    assert rig.rejection(LEGACY_FORMAT) is None
+    assert rig.rejection(OLDEST_LIVE) is None
 
 
 def test_unqueried_node_is_queried_and_the_error_is_retryable(rig: Rig) -> None:
@@ -105,7 +104,7 @@ def test_node_that_the_leader_never_saw_must_be_started(rig: Rig) -> None:
 def test_format_in_the_state_is_always_allowed(rig: Rig) -> None:
     rig.in_state = NEXT
     assert rig.rejection() is None
-    assert rig.formats.allowed_format == NEXT
+    assert rig.formats.entry_format == NEXT
 
 
 def test_single_node_queries_no_peers() -> None:
@@ -120,20 +119,22 @@ def test_single_node_queries_no_peers() -> None:
 
 @pytest.fixture
 def next_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Add one format to all nodes, which the settings of the queue "later" need. The cluster is an upgraded one."""
+    """Add one format to all nodes. The cluster is an upgraded one, which does not switch to it by itself."""
     monkeypatch.setattr(incremental, "next_format_upgrade", lambda *_: None)
-    monkeypatch.setattr(format_version, "FORMATS", range(1, NEXT + 1))
-    monkeypatch.setitem(decode._COMMANDS_BY_FORMAT, NEXT, decode._COMMANDS_BY_FORMAT[NEXT - 1])  # type: ignore[index]
-    monkeypatch.setattr(QueueSet, "format", property(lambda command: NEXT if command.queue == "later" else 2))
+    add_next_format(monkeypatch)
 
 
-def pause(brokers: Brokers, number: int, queue: str) -> m.Message:
-    """Pause a queue and return the leader's response."""
+def request(brokers: Brokers, build: Callable[[int], m.Message]) -> m.Message:
+    """Send a request to the leader and return its response."""
     replies: list[m.Message] = []
     peer = brokers.peer(brokers.elect())
-    peer.ask(lambda rid: m.SetQueue(rid, b"%016d" % number, queue, {"paused": True}, "ana"), replies.append)
+    peer.ask(build, replies.append)
     brokers.run_until(lambda: bool(replies), "an answer")
     return replies[0]
+
+
+def pause(brokers: Brokers, number: int) -> m.Message:
+    return request(brokers, lambda rid: m.SetQueue(rid, b"%016d" % number, "mail", {"paused": True}, "ana"))
 
 
 def test_new_format_is_usable_after_the_last_node_is_upgraded(next_version: None) -> None:
@@ -144,27 +145,25 @@ def test_new_format_is_usable_after_the_last_node_is_upgraded(next_version: None
     old = next(name for name in NAMES if name != leader)
     broker = brokers[old].broker
     assert broker is not None
-    broker.remote_nodes.status_fanout._own_status = (
-        broker.status.node_status
-    )  # Report like a version that predates format reports.
+    broker.remote_nodes.format_gate.supported_range = lambda: [1, FORMAT]
     for other in brokers.members.values():
         if other.broker is not None and other.broker is not broker:
             other.broker.on_peer(old, True)
     for _ in range(10):
         brokers.step()
 
-    refused = pause(brokers, 1, "later")
+    refused = pause(brokers, 1)
     assert isinstance(refused, m.ErrorReply)
     error = from_wire(refused.error)
     assert isinstance(error, Unsupported)
     assert f"Upgrade {old}" in error.message
-    assert isinstance(pause(brokers, 2, "mail"), m.SetQueueReply)  # Commands in the old format still work.
+    assert isinstance(request(brokers, lambda rid: m.SubmitTask(rid, [task(1)])), m.SubmitReply)
 
     brokers.lose_power(old)
     brokers.start(old)
     for _ in range(10):
         brokers.step()
-    assert isinstance(pause(brokers, 3, "later"), m.SetQueueReply)
+    assert isinstance(pause(brokers, 3), m.SetQueueReply)
     brokers.run_until(lambda: len(brokers.digests()) == 1, "equal states")
 
 

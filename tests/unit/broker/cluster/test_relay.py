@@ -408,27 +408,15 @@ KEYED = Principal("ci", "0123456789ab", Permission.SUBMIT)
 
 
 @pytest.mark.parametrize(
-    ("can_name", "principal", "reported"),
+    ("principal", "reported"),
     [
-        (False, UNRESTRICTED, [[], []]),
-        (False, ADMIN_KEY_FILE_CLIENT, [[], []]),
-        (None, UNRESTRICTED, [[], []]),
-        (True, UNRESTRICTED, [[["none", "client"]], []]),
-        (True, KEYLESS_LOCAL_CLIENT, [[["local", "client"]], [["local", "client"]]]),
-        (True, ADMIN_KEY_FILE_CLIENT, [[["file-admin", "client"]]] * 2),
-        (True, KEYED, [[["0123456789ab", "client"]]] * 2),
-        (None, ADMIN_KEY_FILE_CLIENT, None),
-        (None, KEYED, None),
-        (False, KEYED, None),
+        (UNRESTRICTED, [[["none", "client"]], []]),
+        (KEYLESS_LOCAL_CLIENT, [[["local", "client"]], [["local", "client"]]]),
+        (ADMIN_KEY_FILE_CLIENT, [[["file-admin", "client"]]] * 2),
+        (KEYED, [[["0123456789ab", "client"]]] * 2),
     ],
 )
-def test_principal_is_sent_only_to_a_leader_that_supports_keys(
-    can_name: bool | None, principal: Principal, reported: list[list[object]] | None
-) -> None:
-    """An older leader would stop at the extra field.
-
-    While its version is unknown (None), the request must be retried.
-    """
+def test_principal_is_sent_to_the_leader(principal: Principal, reported: list[list[object]]) -> None:
     sent: list[list[object]] = []
     client = BrokerRig().connect()
     client.connection.principal = principal
@@ -436,12 +424,7 @@ def test_principal_is_sent_only_to_a_leader_that_supports_keys(
         SeededRandom(1),
         lambda _peer, data: sent.append(cbor.loads(data)) is None,
         lambda *_: client.connection,
-        lambda _peer: can_name,
     )
     for rid in (1, 2):
-        if reported is None:
-            with pytest.raises(BrokerUnavailable):
-                relay.forward("leader", client.connection, m.Workers(rid))
-        else:
-            relay.forward("leader", client.connection, m.Workers(rid))
-    assert [message[3:] for message in sent] == (reported or [])
+        relay.forward("leader", client.connection, m.Workers(rid))
+    assert [message[3:] for message in sent] == reported

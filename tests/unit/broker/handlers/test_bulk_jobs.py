@@ -12,7 +12,6 @@ from tq import limits
 from tq.errors import InvalidRequest, InvalidState, NotFound, PermissionDenied
 from tq.model.enums import Feature
 from tq.protocol import messages as m
-from tq.statemachine.apply import StateMachine
 
 JOB = b"j" * 16
 
@@ -48,21 +47,6 @@ def test_legacy_retry_request_creates_the_same_job(rig: BrokerRig) -> None:
     job = ended(peer)
     assert (job["verb"], job["done"], bool(job["by"])) == ("retry", 1, True)
     assert peer.call(m.RetryTasks, JOB, None, {"state": "cancelled"}).job == [JOB, 0, 1, 1, True]
-
-
-def test_bulk_retry_keeps_the_log_format_of_an_upgraded_cluster(
-    rig: BrokerRig, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    peer = rig.connect()
-    monkeypatch.setattr(StateMachine, "format", 2)
-    assert peer.call(m.BeginJob, JOB, "purge", {}).job == {
-        "operation": JOB,
-        "verb": "purge",
-        "done": 0,
-        "matched": 0,
-        "end": None,
-    }
-    assert ended(peer)["end"] == "finished"
 
 
 def test_job_can_be_stopped(rig: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,9 +8,8 @@ from tests.unit.broker.cost import count_bytecodes
 from tests.unit.broker.leader.parked_claims import fed, parked_workers
 from tests.unit.broker.rig import BrokerRig, complete, id_of, release, task, task_id
 from tq import limits
-from tq.broker.leader.services import incremental
 from tq.errors import Backpressure, InvalidRequest, NotLeader, SessionLost
-from tq.model.enums import UNSTARTED, Feature
+from tq.model.enums import Feature
 from tq.model.task_spec import ON_DONE, Spec, encode
 from tq.protocol import messages as m
 from tq.sim.random import SeededRandom
@@ -916,19 +915,3 @@ def test_claim_without_a_free_slot_is_never_parked(rig):
     assert peer.call(m.ClaimTask, session, 2, [], 10, 20_000, 0).grants == []
     assert len(peer.call(m.ClaimTask, session, 3, [], 10, 20_000, 1).grants) == 2
     assert rig.node.last_index == index + 2
-
-
-def test_upgraded_cluster_does_not_prefetch_until_its_format_is_raised(rig, monkeypatch):
-    """After a downgrade, the older version must be able to read the log."""
-    monkeypatch.setattr(incremental, "next_format_upgrade", lambda *_: None)
-    rig = BrokerRig()
-    peer = rig.connect()
-    session = peer.register(1)
-    peer.submit(*[task(number) for number in range(5)])
-    assert peer.call(m.ClaimTask, session, 1, [], 10, 20_000, 0).grants == []
-    first, _second = peer.call(m.ClaimTask, session, 2, [], 10, 20_000, 2).grants
-    assert rig.broker.replica.applier.machine.format == 1
-    peer.report(session, [id_of(first), first[3], UNSTARTED, None])
-    assert [id_of(grant) for grant in peer.call(m.ClaimTask, session, 3, [], 10, 20_000, 0).grants] == [
-        task_id(number) for number in (0, 2, 3, 4)
-    ]

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.simulation.cluster.next_format import NEXT, add_next_format
 from tq import limits
 from tq.broker.leader import pipeline
 from tq.broker.leader.pipeline import Pipeline
@@ -14,7 +15,7 @@ from tq.broker.leader.proposer import Proposer
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsupported
 from tq.model import cbor
 from tq.sim.clock import VirtualClock
-from tq.statemachine.commands import Checkpoint, Op, SessionClose, SessionOpen, SubmitGroups
+from tq.statemachine.commands import Op, QueueSet, SessionClose, SessionOpen
 from tq.statemachine.log_formats import FORMAT
 
 
@@ -34,7 +35,7 @@ class Log:
 
     def commands(self, at: int) -> list[Any]:
         format_, time_ms, commands = cbor.loads_entry(self.entries[at])
-        assert (format_, time_ms) == (1, 777)
+        assert (format_, time_ms) == (FORMAT, 777)
         return commands
 
 
@@ -44,13 +45,16 @@ class Time:
 
 
 class Gate:
-    """A format gate that allows format 1, and the formats that all nodes are set to support."""
+    """A format gate and a guard against old nodes, whose verdicts a test sets."""
 
-    allowed_format = 1
-    supported = 1
+    entry_format = supported = FORMAT
+    is_open = True
 
     def format_error(self, format_: int) -> TqError | None:
-        return Unsupported("upgrade n2") if format_ > max(self.allowed_format, self.supported) else None
+        return Unsupported("upgrade n2") if format_ > max(self.entry_format, self.supported) else None
+
+    def may_write(self) -> bool:
+        return self.is_open
 
 
 class Rig:
@@ -59,7 +63,7 @@ class Rig:
         self.wakes = 0
         self.gate = Gate()
         self.clock = VirtualClock()
-        self.proposer = Proposer(self.log, Time(), self.gate, Pipeline(self.clock.monotonic_s), self._wake)
+        self.proposer = Proposer(self.log, Time(), self.gate, self.gate, Pipeline(self.clock.monotonic_s), self._wake)
         self.answers: list[tuple[int, object, int]] = []
 
     def _wake(self) -> None:
@@ -357,12 +361,19 @@ def test_commands_wait_during_a_leadership_transfer(rig):
 # ---- log formats -----------------------------------------------------------------------------------------
 
 
+@pytest.fixture
+def next_format(monkeypatch):
+    add_next_format(monkeypatch)
+
+
 def give_newer(rig: Rig, number: int) -> None:
-    """Propose a command of format 2."""
-    rig.proposer.propose(Checkpoint([]), 1, 10, lambda answer, index: rig.answers.append((number, answer, index)))
+    """Propose a command of the next format."""
+    rig.proposer.propose(
+        QueueSet(bytes(16), "mail", [], "ana"), 1, 10, lambda answer, index: rig.answers.append((number, answer, index))
+    )
 
 
-def test_unsupported_command_is_rejected_individually(rig):
+def test_unsupported_command_is_rejected_individually(rig, next_format):
     rig.give(0)
     give_newer(rig, 1)
     rig.give(2)
@@ -370,12 +381,12 @@ def test_unsupported_command_is_rejected_individually(rig):
     [(number, rejection, index)] = rig.answers
     assert (number, index) == (1, 0)
     assert isinstance(rejection, Unsupported)
-    assert [command[0] for command in rig.log.commands(0)] == [Op.SESSION_CLOSE] * 2  # The entry has format 1.
+    assert [command[0] for command in rig.log.commands(0)] == [Op.SESSION_CLOSE] * 2
     rig.proposer.on_applied(3, 11, ["a", "c"])
     assert rig.answers[1:] == [(0, "a", 11), (2, "c", 11)]
 
 
-def test_nothing_is_proposed_if_all_commands_are_rejected(rig):
+def test_nothing_is_proposed_if_all_commands_are_rejected(rig, next_format):
     give_newer(rig, 0)
     assert rig.proposer.before_turn()
     assert rig.log.entries == []
@@ -383,22 +394,23 @@ def test_nothing_is_proposed_if_all_commands_are_rejected(rig):
     assert not rig.proposer.before_turn()
 
 
-def test_format_supported_by_all_nodes_is_written(rig):
-    rig.gate.allowed_format = 2
-    give_newer(rig, 0)
+@pytest.mark.parametrize(
+    ("in_use", "has_newer", "written"), [(FORMAT, False, FORMAT), (FORMAT, True, NEXT), (NEXT, False, NEXT)]
+)
+def test_entry_has_the_format_of_the_state_unless_it_needs_a_newer_one(rig, next_format, in_use, has_newer, written):
+    rig.gate.entry_format, rig.gate.supported = in_use, NEXT
+    rig.give(0)
+    if has_newer:
+        give_newer(rig, 1)
     assert not rig.proposer.before_turn()
-    assert cbor.loads_entry(rig.log.entries[0])[0] == 2
+    assert cbor.loads_entry(rig.log.entries[0])[0] == written
 
 
-def test_preferred_format_is_used_once_all_nodes_support_it(rig):
-    """A workflow command is accepted if all nodes support workflows, and uses the newest rules if it can."""
-    for supported, written in ((3, 3), (FORMAT, SubmitGroups.preferred_format)):
-        rig.gate.supported = supported
-        rig.proposer.propose(SubmitGroups([], []), 1, 10, lambda *answer: None)
-        rig.give(0)
-        rig.proposer.before_turn()
-        assert cbor.loads_entry(rig.log.entries[-1])[0] == written
-        rig.proposer.on_applied(3, 10 + len(rig.log.entries), [None, None])
-    rig.give(0)  # This command is unrelated to workflows.
+def test_commands_wait_for_the_guard_against_old_nodes(rig):
+    rig.gate.is_open = False
+    rig.give(0)
     rig.proposer.before_turn()
-    assert cbor.loads_entry(rig.log.entries[-1])[0] == 1
+    assert (rig.log.entries, rig.answers) == ([], [])
+    rig.gate.is_open = True
+    rig.proposer.before_turn()
+    assert len(rig.log.commands(0)) == 1

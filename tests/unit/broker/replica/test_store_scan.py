@@ -20,7 +20,7 @@ from tq.broker.replica.store_scan import FIRST_SCAN_MS, SCAN_INTERVAL_MS, STEP_I
 from tq.errors import DataDamaged
 from tq.sim.clock import VirtualClock
 from tq.statemachine import format_version
-from tq.statemachine.log_formats import CHECKSUMS_FORMAT
+from tq.statemachine.log_formats import OLDEST_LIVE
 from tq.store.lmdb_store import LmdbStore
 from tq.store.store import CopyFailed, RowPosition
 from tq.store.tables import Table
@@ -111,8 +111,8 @@ def test_no_flipped_bit_crashes_a_copy_or_reaches_its_rows(tmp_path: Path) -> No
 
 @pytest.mark.parametrize(
     ("log_format", "free_bytes", "store_format"),
-    [(CHECKSUMS_FORMAT, 1 << 30, 2), (CHECKSUMS_FORMAT - 1, 1 << 30, 1), (CHECKSUMS_FORMAT, 1 << 20, 1)],
-    ids=["converted", "downgrade window", "no space"],
+    [(OLDEST_LIVE, 1 << 30, 2), (OLDEST_LIVE - 1, 1 << 30, 1), (OLDEST_LIVE, 1 << 20, 1)],
+    ids=["converted", "old state", "no space"],
 )
 def test_installed_copy_gains_checksums(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, log_format: int, free_bytes: int, store_format: int

@@ -63,7 +63,6 @@ def test_retry_lets_two_tasks_share_a_key() -> None:
     assert rules(history, [B], [A]) == []
     assert rules(history, [B, A]) == ["reordered"]
     assert rules(history, [A], unread=[B]) == ["signal"]
-    assert rules(history, [A], unread=[B], upgrade_index=1) == []
 
 
 def test_replacement_of_a_cancelled_task_may_get_its_unread_signals_late() -> None:

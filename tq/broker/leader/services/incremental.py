@@ -12,11 +12,9 @@ from tq import limits
 from tq.broker.cluster.format_gate import FormatGate
 from tq.broker.core.periodic import Propose
 from tq.errors import Backpressure, NotLeader, TqError
-from tq.statemachine import key_values
+from tq.statemachine import format_version, key_values
 from tq.statemachine.apply import StateMachine
-from tq.statemachine.commands import Command, DependentsStep, FinishedBytesSet, FormatUpgrade, JobStep, KeyValuesExpire
-from tq.statemachine.log_formats import FORMAT, WORKFLOW_RULES_FORMAT
-from tq.statemachine.settings import Settings
+from tq.statemachine.commands import Command, DependentsStep, FormatUpgrade, JobStep, KeyValuesExpire
 from tq.statemachine.views import queries
 from tq.statemachine.views.job_slices import slice_limit
 from tq.store.txn import ReadTxn
@@ -90,36 +88,20 @@ def next_key_value_expiry(txn: ReadTxn, now_ms: int) -> KeyValuesExpire | None:
     return KeyValuesExpire(limits.ADVANCE_SLICE_TASKS) if expiry_ms is not None and expiry_ms <= now_ms else None
 
 
-def next_size_limit(machine: StateMachine, own: Settings, gate: FormatGate) -> FinishedBytesSet | None:
-    """Return a command that applies this leader's ``finished_keep_bytes``, if it differs and all nodes support it."""
-    is_current = machine.settings.finished_keep_bytes == own.finished_keep_bytes
-    if is_current or gate.format_error(FinishedBytesSet.SINCE) is not None:
-        return None
-    return FinishedBytesSet(own.finished_keep_bytes)
-
-
-def next_format_upgrade(
-    machine: StateMachine, txn: ReadTxn, gate: FormatGate, downgrade_window_ms: int
-) -> Command | None:
-    """Return a command that upgrades the Raft log's format version, or None if no upgrade should happen now.
+def next_format_upgrade(machine: StateMachine, gate: FormatGate, downgrade_window_ms: int) -> FormatUpgrade | None:
+    """Return a command that raises the log to the newest format, or None if that should not happen now.
 
     A newer format prevents a downgrade of tq, so a cluster keeps its format until a feature needs a newer one, or until
-    all nodes have been upgraded for ``downgrade_window_ms``. There are three exceptions, which apply once all voters
+    all nodes have been upgraded for ``downgrade_window_ms``. There are two exceptions, which apply once all voters
     support the format:
 
     - A cluster that has never had a task has nothing to preserve, so it gets the newest format.
     - So does a cluster that this version created, even if it accepted a task before all nodes reported their versions.
-    - A cluster that uses workflows gets WORKFLOW_RULES_FORMAT, in which workflows are retained as a whole.
     """
-    if machine.format == FORMAT:
+    newest = format_version.FORMATS[-1]
+    if gate.entry_format == newest:
         return None
     # Every submission stores its queue and type names, so a cluster without such names has never had a task.
     is_unused = not any(machine.name_counts.values())
     is_due = is_unused or gate.is_new_cluster or gate.has_been_upgraded_for(downgrade_window_ms)
-    if is_due and gate.format_error(FORMAT) is None:
-        return FormatUpgrade()
-    if machine.format < WORKFLOW_RULES_FORMAT and (is_unused or queries.has_workflows(txn)):
-        # `DependentsStep` only continues any pending workflow work. It is used here because its entry is written in the
-        # workflow format, and applying such an entry raises the log's format.
-        return DependentsStep() if gate.format_error(WORKFLOW_RULES_FORMAT) is None else None
-    return None
+    return FormatUpgrade() if is_due and gate.format_error(newest) is None else None

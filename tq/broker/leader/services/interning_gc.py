@@ -1,9 +1,7 @@
 """The leader's service that sweeps for unused queue and type names, to free capacity for new ones.
 
 A sweep starts when half of the capacity that the previous sweep left is used up. It does not start earlier, because it
-scans every task, and because its first entry prevents a downgrade to a version without sweeps. A cluster that still has
-older nodes continues with its existing names. While commands are waiting for capacity (``leader/name_admission.py``),
-sweeps start sooner.
+scans every task. While commands are waiting for capacity (``leader/name_admission.py``), sweeps start sooner.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ COMMAND_BYTES = 16
 PAUSE_MS_MIN = 10_000
 PAUSE_FACTOR = 20  # Pause for this multiple of a sweep's duration, so that sweeping takes at most 5% of the time.
 URGENT_PAUSE_FACTOR = 4  # The factor while commands are waiting.
-REJECTED_PAUSE_MS = 60_000  # The pause after a rejected sweep, for example because of older nodes.
+REJECTED_PAUSE_MS = 60_000  # The pause after a sweep that has failed.
 WARNING_THRESHOLD = limits.NAMES_MAX * 4 // 5
 
 
@@ -99,7 +97,7 @@ class NameCollector:
             return
         now_ms = self._clock.monotonic_ms()
         started_ms, self._sweep_started_ms = self._sweep_started_ms, None
-        if isinstance(result, TqError):  # Some node is too old, or leadership was lost.
+        if isinstance(result, TqError):  # For example, leadership was lost.
             self._paused_until_ms = self._urgent_paused_until_ms = now_ms + REJECTED_PAUSE_MS
             # No names will be freed soon, so the waiting commands are proposed whether or not their names fit.
             self._name_admission.on_sweep_finished(is_final_attempt=True)
