@@ -9,6 +9,8 @@ outcomes.
   almost immediately, so idle connections cannot keep it out. Rejecting or delaying the newest connection would allow
   that.
 - A peer's new connection replaces its older one, which may be half open.
+- **A peer's messages may have been lost** when its inbound connection closes, and also before each new one. The peer
+  may have sent them on a connection whose handshake never finished on this side.
 - **A peer has exited** if its address refuses connections and it has no inbound connection left. This is reported again
   after each attempt.
 """
@@ -109,6 +111,7 @@ class PeerTable:
     Attributes:
         on_bye: called with the code and the reason when a peer reports that this node is REMOVED or OUTDATED.
         on_rejected: called with a peer that has rejected an outbound connection, and the reason that it gave.
+        on_inbound_gap: called with a peer whose messages may have been lost, before any later message is delivered.
         rejections: the nodes that ``validate_peer`` currently rejects.
     """
 
@@ -124,6 +127,7 @@ class PeerTable:
     ) -> None:
         self.on_bye: Callable[[bytes, str], None] = lambda _code, _reason: None
         self.on_rejected: Callable[[str, str], None] = lambda _peer, _reason: None
+        self.on_inbound_gap: Callable[[str], None] = lambda _peer: None
         self.rejections = RejectedPeers(clock)
         self._callbacks = callbacks
         self._inbound_rejection: Rejection | None = None
@@ -338,6 +342,7 @@ class PeerTable:
         # Skip this if a newer connection from the same node has already replaced this one.
         if peer is not None and self._inbound.get(peer.node_id) is connection:
             del self._inbound[peer.node_id]
+            self.on_inbound_gap(peer.node_id)
             self._notify_if_exited(peer.node_id)
 
     def receive(self, connection: ConnectionHandle, data: bytes) -> None:
@@ -349,10 +354,7 @@ class PeerTable:
             ProtocolError: the caller must send the BYE frame and close the connection.
         """
         protocol = connection.protocol
-        for channel, message in protocol.receive(data):
-            assert protocol.peer is not None
-            if not protocol.is_closed:  # an earlier message may have closed it
-                self._callbacks.on_message(protocol.peer, channel, message)
+        messages = protocol.receive(data)
         if protocol.peer is not None and not protocol.is_closed and not connection.is_identified:
             connection.is_identified = True
             if connection.target is None:  # The peer opened this connection.
@@ -361,6 +363,10 @@ class PeerTable:
                 self._outbound[connection.target].backoff.on_established()
                 self._callbacks.on_change(connection.target, True)
             connection.on_identified()
+        for channel, message in messages:
+            assert protocol.peer is not None
+            if not protocol.is_closed:  # an earlier message may have closed it
+                self._callbacks.on_message(protocol.peer, channel, message)
 
     # ---- internals --------------------------------------------------------------------------------
 
@@ -407,6 +413,7 @@ class PeerTable:
         self._inbound[peer] = connection
         if older is not None:
             older.close()
+        self.on_inbound_gap(peer)
         unlisted = [name for name in self._inbound if name not in self._outbound]
         if len(unlisted) > UNLISTED_PEERS_MAX:
             self._inbound[unlisted[0]].close()

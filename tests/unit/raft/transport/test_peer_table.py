@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import attrs
 import pytest
 
 from tq import limits
@@ -60,6 +61,23 @@ class Pair:
         while (outbound := ends[0].protocol.data_to_send()) + (back := ends[1].protocol.data_to_send()):
             acceptor.table.receive(ends[1], outbound)
             initiator.table.receive(ends[0], back)
+
+
+def test_gap_is_reported_before_each_inbound_connection_and_after_its_end() -> None:
+    pair = Pair()
+    seen = pair.n2.notifications
+    pair.n2.table.on_inbound_gap = lambda peer: seen.append((peer, "gap"))
+    replaced = pair.connect(pair.n1, pair.n2)[1]
+    # The sender writes as soon as it may, so its message can arrive together with the end of its handshake.
+    pair.n1.table.on_outbound_closed("n2", "reset")
+    pair.n1.table._callbacks = attrs.evolve(
+        pair.n1.table._callbacks, on_change=lambda peer, _is_up: pair.n1.table.send(peer, CHANNEL_RAFT, b"first")
+    )
+    current = pair.connect(pair.n1, pair.n2)[1]
+    pair.n2.table.on_inbound_closed(replaced)
+    assert seen == [("n1", "gap"), ("n1", "gap"), ("n1", CHANNEL_RAFT, b"first")]
+    pair.n2.table.on_inbound_closed(current)
+    assert seen[3:] == [("n1", "gap")]
 
 
 def test_messages_use_outbound_connection() -> None:
