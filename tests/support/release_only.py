@@ -36,9 +36,7 @@ PATHS = (
     "tests/integration/cluster/tools/test_torture.py::test_nothing_is_lost_under_kills_and_pauses",
     "tests/integration/cluster/workers/test_crashing_backlog.py",
     "tests/integration/language_models/test_large_document.py",
-    "tests/integration/upgrade/test_cleanup.py",
     "tests/simulation/cluster/test_verify.py::test_more_nodes",
-    "tests/integration/upgrade/test_step_errors.py",
     "tests/system/powerloss/test_small_disk.py",
     # An upgrade from an older release that has no parameter for it.
     "tests/integration/upgrade/test_outbox.py",

@@ -1,4 +1,7 @@
-"""Suspends the orders of ``durable_orders.py`` with one version of tq, and finishes them with another."""
+"""Suspends the orders of ``durable_orders.py`` with one version of tq, and finishes them with another.
+
+The test's own client is current, so the broker must be 0.14.0 or newer.
+"""
 
 from __future__ import annotations
 
@@ -17,16 +20,18 @@ WAIT_S = 60.0
 ORDERS = ("approved", "cancelled")
 
 
-def suspend_orders(sandbox: Sandbox, brokers: str, code: Path | None) -> None:
+def suspend_orders(sandbox: Sandbox, brokers: str, code: Path | None, task: str = "sell") -> None:
     """Run the orders until they are suspended. ``code`` is a release's directory, or None for the current code."""
     worker = _start_worker(sandbox, brokers, code)
     for order in ORDERS:
-        _run(f"sell.options(tags=[{order!r}]).submit({order!r})", brokers, code)
+        _run(f"{task}.options(tags=[{order!r}]).submit({order!r})", brokers, code)
     with Client(brokers) as client:
 
         def are_suspended() -> bool:
             promises = client.list(type="approved", state="waiting").tasks
-            return len(promises) == len(client.list(type="durable_orders.sell", state="waiting").tasks) == len(ORDERS)
+            return (
+                len(promises) == len(client.list(type=f"durable_orders.{task}", state="waiting").tasks) == len(ORDERS)
+            )
 
         eventually("the orders are suspended", are_suspended, worker, WAIT_S)
     assert worker.stop() == 0, worker.tail()
@@ -49,27 +54,6 @@ def finish_orders(sandbox: Sandbox, brokers: str, code: Path | None) -> None:
         )
     assert worker.stop() == 0, worker.tail()
     assert take_effects(sandbox) == {"approved": AFTER_APPROVAL, "cancelled": ["refund"]}
-
-
-def share_checked_order(sandbox: Sandbox, brokers: str, old_code: Path) -> None:
-    """Check that an old client can submit and approve a durable task, and that an old worker leaves it alone."""
-    worker = _start_worker(sandbox, brokers, None)
-    _run("sell_checked.submit('checked')", brokers, old_code)
-    with Client(brokers) as client:
-        eventually("the order is suspended", lambda: client.durable_tasks("approval").tasks, worker, WAIT_S)
-        (order,) = client.durable_tasks().tasks
-        assert worker.stop() == 0, worker.tail()
-        old_worker = _start_worker(sandbox, brokers, old_code)
-        # The approval makes the order pending before the old worker runs `pack`, which is in the same queue.
-        _run(
-            "approved.complete('checked', True); assert pack.submit('other').result(timeout=50) == 3", brokers, old_code
-        )
-        skipped = client.get(order.id)
-        assert (skipped.state, skipped.fence) == ("pending", order.fence)
-        worker = _start_worker(sandbox, brokers, None)
-        _run(f"assert 'parcels' in sell_checked.handle({order.id!r}).result(timeout=50)", brokers, old_code)
-    assert (worker.stop(), old_worker.stop()) == (0, 0)
-    assert take_effects(sandbox) == {"checked": BEFORE_APPROVAL + AFTER_APPROVAL, "other": ["pack"]}
 
 
 def _start_worker(sandbox: Sandbox, brokers: str, code: Path | None) -> Process:

@@ -1,21 +1,19 @@
-"""A suspended durable task resumes under another version of tq without repeating a step."""
+"""A suspended durable task resumes during a rolling upgrade without repeating a step."""
 
 import pytest
 
 from tests.integration.upgrade import released
-from tests.integration.upgrade.suspended import finish_orders, share_checked_order, suspend_orders
+from tests.integration.upgrade.suspended import finish_orders, suspend_orders
 from tests.integration.upgrade.versions import NO_WEB_UI, SETTINGS, use_version
 
-RELEASES = [release for release in released.RELEASES if release.has_steps]
 
-
-@pytest.mark.parametrize("old", RELEASES, ids=lambda release: release.commit, indirect=True)
+@pytest.mark.parametrize("old", [released.PREVIOUS], ids=lambda release: release.commit, indirect=True)
 @pytest.mark.parametrize(
     ("before", "after"),
     [
         pytest.param(("old", "old"), ("new", "new"), id="everything upgraded"),
         pytest.param(("old", "old"), ("old", "new"), id="worker upgraded first"),
-        pytest.param(("new", "new"), ("new", "old"), id="old worker resumes"),
+        pytest.param(("old", "old"), ("new", "old"), id="broker upgraded first"),
     ],
 )
 def test_suspended_tasks_resume(sandbox, old, before, after):
@@ -28,8 +26,9 @@ def test_suspended_tasks_resume(sandbox, old, before, after):
         broker.kill()
 
 
-@pytest.mark.parametrize("old", [released.THIRD], ids=lambda release: release.commit, indirect=True)
-def test_old_worker_does_not_receive_a_checked_history(sandbox, old):
+@pytest.mark.parametrize("old", [released.PREVIOUS], ids=lambda release: release.commit, indirect=True)
+def test_old_worker_resumes_the_histories_of_a_new_one(sandbox, old):
     broker = sandbox.broker(SETTINGS | NO_WEB_UI)
     broker.start_ready()
-    share_checked_order(sandbox, broker.address, old.code)
+    suspend_orders(sandbox, broker.address, None, task="sell_checked")
+    finish_orders(sandbox, broker.address, old.code)

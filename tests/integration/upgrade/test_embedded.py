@@ -17,6 +17,7 @@ from tq.util.queue_directory import QueueDirectory
 from tq.version import VERSION
 
 RELEASES = released.RELEASES[released.RELEASES.index(released.ELEVENTH) :]
+ON_PREVIOUS_RELEASE = pytest.mark.parametrize("installed", [released.PREVIOUS], ids=["previous"], indirect=True)
 SETTINGS = {"TQ_LEASES__LEASE_MS": "600000", "TQ_LEASES__SESSION_MS": "600000"}
 """With these leases, a task resumes in time only if the broker can prove that its worker has exited."""
 
@@ -77,11 +78,18 @@ def site(sandbox: Sandbox, installed: Path, monkeypatch: pytest.MonkeyPatch) -> 
     site.kill_brokers()
 
 
-@pytest.mark.parametrize("is_upgrade", [True, pytest.param(False, marks=pytest.mark.release)], ids=["up", "down"])
-def test_killed_queue_resumes_with_the_other_version(site: Site, is_upgrade: bool) -> None:
-    before, after = (site.old_version, VERSION) if is_upgrade else (VERSION, site.old_version)
-    if not is_upgrade:  # A queue that the new release creates has the new format, and cannot be downgraded.
-        site.finish(site.start("created", after), "created")
+def test_killed_queue_resumes(site: Site) -> None:
+    check_killed_queue(site, site.old_version, VERSION)
+
+
+@pytest.mark.release
+@ON_PREVIOUS_RELEASE
+def test_killed_queue_resumes_after_a_downgrade(site: Site) -> None:
+    site.finish(site.start("created", site.old_version), "created")  # A new queue could have a newer format.
+    check_killed_queue(site, VERSION, site.old_version)
+
+
+def check_killed_queue(site: Site, before: str, after: str) -> None:
     killed = site.start("a", before, environ=SETTINGS)
     until(lambda: len(site.effects("a")) == 2)
     killed.pause()  # It must neither restart the broker, nor let the broker exit cleanly.
@@ -94,6 +102,7 @@ def test_killed_queue_resumes_with_the_other_version(site: Site, is_upgrade: boo
     assert site.directory.read_record().settings == SETTINGS
 
 
+@ON_PREVIOUS_RELEASE
 def test_running_queue_is_upgraded_and_rolled_back(site: Site) -> None:
     old = site.old_version
     first = site.start("a", old, environ=SETTINGS)

@@ -1,4 +1,4 @@
-"""A results file of 0.13.0 is reused, and that release can continue with it afterwards."""
+"""A results file of 0.13.0 is reused, and the previous release can continue with it afterwards."""
 
 import subprocess
 import sys
@@ -45,15 +45,16 @@ with inline(app):
 
 
 def test_rows_are_reused_until_a_default_changes(tmp_path):
-    old, new = released.unpack(tmp_path / "release", released.THIRTEENTH.commit), released.ROOT
+    first, new = released.unpack(tmp_path / "first", released.THIRTEENTH.commit), released.ROOT
+    previous = released.unpack(tmp_path / "previous", released.PREVIOUS.commit)
 
     def run(code, default, texts):
         command = [sys.executable, "-Pc", PROGRAM, default, texts]
         environ = {"PYTHONPATH": str(code), "TQ_BROKERS": "127.0.0.1:1"}
         return subprocess.check_output(command, cwd=tmp_path, env=environ, text=True, timeout=120).splitlines()
 
-    assert run(old, "large", "aab") == ["large aab", "large aab", "small aab"]
+    assert run(first, "large", "aab") == ["large aab", "large aab", "small aab"]
     assert run(new, "large", "aabc") == ["large c", "large c", "small c"]
     assert run(new, "small", "aabc") == ["small aabc", "small aabc", "small -"]
-    assert run(old, "large", "aabcd") == ["large d", "large d", "small d"]
+    assert run(previous, "large", "aabcd") == ["large d", "large d", "small d"]
     assert run(new, "large", "aabcd") == ["large -", "large -", "small -"]

@@ -1,4 +1,4 @@
-"""Outbox tables, rows and relays of 0.3.0 work together with today's code, without a migration."""
+"""The outbox tables and rows of 0.3.0 are delivered without a migration, and the previous release shares them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from tests.integration.cluster.processes import Sandbox
-from tests.integration.upgrade.released import ROOT, unpack
+from tests.integration.upgrade.released import PREVIOUS, ROOT, unpack
 from tests.support.postgresql import Server, postgresql
 from tq import Client
 from tq.contrib.outbox.postgresql import DROP_TRIGGER
@@ -70,9 +70,7 @@ def python(code: Path, folder: Path, *arguments: str) -> subprocess.CompletedPro
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
-def test_each_version_delivers_the_rows_of_the_other(
-    request: pytest.FixtureRequest, sandbox: Sandbox, released: Path, kind: str
-) -> None:
+def test_stored_rows_are_delivered(request: pytest.FixtureRequest, sandbox: Sandbox, released: Path, kind: str) -> None:
     url = f"sqlite:///{sandbox.folder}/shop.db" if kind == "sqlite" else request.getfixturevalue("server").url
     broker = sandbox.broker()
 
@@ -84,11 +82,12 @@ def test_each_version_delivers_the_rows_of_the_other(
     ids += run(ROOT, "create", "send", "write")
     if kind == "postgresql":
         with psycopg.connect(url) as connection:
-            connection.execute(DROP_TRIGGER)  # The old relay must also work after the optional migration.
-    run(released, "send")
+            connection.execute(DROP_TRIGGER)  # Relays must also work after the optional migration.
+    ids += run(unpack(sandbox.folder / "previous", PREVIOUS.commit), "send", "write")
+    run(ROOT, "send")
     with Client(broker.address) as client:
-        assert [client.get(id).type for id in ids] == ["double", "double", "total"] * 2
-        assert len(client.list().tasks) == 10
+        assert [client.get(id).type for id in ids] == ["double", "double", "total"] * 3
+        assert len(client.list().tasks) == 15
 
 
 def test_the_django_migration_drops_the_trigger(tmp_path: Path, released: Path, server: Server) -> None:

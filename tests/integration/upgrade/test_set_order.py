@@ -33,10 +33,6 @@ def test_order_of_sets_does_not_matter(seeds):
     check_workers(None, *zip([ROOT] * 3, seeds, (1, -1, 1), strict=True))
 
 
-@pytest.mark.parametrize("old", [released.TENTH], ids=lambda release: release.commit, indirect=True)
-@pytest.mark.parametrize(("seed", "names"), [("1", None), ("random", set_values.STABLE)], ids=["fixed", "random"])
-@pytest.mark.parametrize("versions", ["old new old", pytest.param("new old new", marks=pytest.mark.release)])
-def test_stable_keys_are_shared_with_old_workers(old, seed, names, versions):
-    # Before Python 3.12, the hash of None depends on its address.
-    names = names or set_values.build_values(set_values.NUMBERS).keys() - {"mixed"}
-    check_workers(names, *[(old.code if version == "old" else ROOT, seed, 1) for version in versions.split()])
+@pytest.mark.parametrize("old", [released.PREVIOUS], ids=lambda release: release.commit, indirect=True)
+def test_keys_are_shared_with_old_workers(old):
+    check_workers(None, (ROOT, "1", 1), (old.code, "2", -1), (ROOT, "3", 1))

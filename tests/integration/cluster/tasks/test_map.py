@@ -121,12 +121,12 @@ def test_retries_log_one_traceback(job):
 
 @pytest.mark.release
 @pytest.mark.parametrize("role", ["app", "worker"])
-def test_restricted_key_and_a_worker_without_map(job, role, tmp_path):
+def test_restricted_key_and_a_worker_of_the_previous_release(job, role, tmp_path):
     tq("keys", "new", str(admin := job.folder / "admin.key")).check_returncode()
     broker = job.sandbox.broker({"auth": {"required": "true", "admin_key_file": str(admin)}})
     broker.start_ready()
     job.brokers = f"tq://:{admin.read_text().strip()}@{broker.address}"
-    old = released.install(tmp_path, released.TWELFTH.commit)
+    old = released.install(tmp_path, released.PREVIOUS.commit)
     job.start(*TQ_COMMAND, "worker", "map_job", "--concurrency", str(SLOTS), path=[old])
     with Client(job.brokers) as client:
         job.brokers = f"tq://:{client.create_key('job', role, queues=['default']).key}@{broker.address}"

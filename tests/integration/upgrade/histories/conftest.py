@@ -1,0 +1,38 @@
+"""Fixtures that open the recording which ``@archived`` selects, with only the current code."""
+
+from __future__ import annotations
+
+import tarfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.integration.cluster.processes import Sandbox
+from tests.integration.upgrade.histories.record import DIRECTORIES
+from tests.integration.upgrade.histories.site import SETTINGS, WAIT_S, Site
+from tests.support.archives import unpack_all
+from tq import Client
+from tq.bench.processes import Settings
+
+
+@pytest.fixture
+def settings() -> Settings:
+    return SETTINGS
+
+
+@pytest.fixture
+def site(sandbox: Sandbox, archive: Path, settings: Settings) -> Site:
+    """A running broker with the archived data directory. The test starts the workers."""
+    program, _suspend = DIRECTORIES[archive.name.partition("-")[0]]
+    site = Site(sandbox, program, settings=settings)
+    with tarfile.open(archive) as file:
+        unpack_all(file, sandbox.folder)
+    site.broker.start_ready()
+    return site
+
+
+@pytest.fixture
+def client(site: Site) -> Iterator[Client]:
+    with Client(site.broker.address, timeout=WAIT_S) as client:
+        yield client
