@@ -189,9 +189,6 @@ def close_promises(ctx: ApplyContext, task: Task) -> None:
     The cancellation runs later as background work (``ABANDON``), which leaves a promise open if another task waits for
     it. Each promise is marked ``_CLOSED``, so that a retry of the task can find and reopen it.
     """
-    # Older log formats do not track which promises a task owns.
-    if ctx.state_format < REFERENCES_FORMAT:
-        return
     open_ids = [id for id, _value in _owned_promises(ctx, task) if is_open_promise(ctx.txn, id)]
     ctx.txn.put_many(Table.KEYS, [(keys.owned_promise(task.id, id), _CLOSED) for id in open_ids])
     queue_cancellations(ctx, task, open_ids)

@@ -71,7 +71,7 @@ def release(ctx: ApplyContext, task: t.Task) -> None:
 
     An unfinished copy into this task is dropped. Each copy from this task is completed now.
     """
-    if ctx.state_format < SLICED_STEP_COPY_FORMAT or not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
+    if not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         return
     _pop_pending_copy(ctx, task.id)
     for key, _value in list(scan(ctx.txn, Table.KEYS, keys.copy_reader(task.id))):

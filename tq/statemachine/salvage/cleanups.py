@@ -6,11 +6,9 @@ from itertools import count
 
 from tq.model import cbor
 from tq.model.enums import FINAL_STATES, Reason, State
-from tq.statemachine import format_version
 from tq.statemachine.durable import awaited_children, cleanup_record, step_log
 from tq.statemachine.durable.cleanup import wait_key
 from tq.statemachine.durable.cleanup_record import Cleanup
-from tq.statemachine.log_formats import CLEANUP_FORMAT
 from tq.statemachine.salvage.rows import Losses, add_if_missing, read_tasks
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks.task import Task
@@ -24,8 +22,6 @@ from tq.store.txn import Txn
 
 def rebuild(txn: Txn, headless: set[bytes], losses: Losses) -> None:
     """Make every cleanup continue. One that has lost its place checks its children again, which is idempotent."""
-    if format_version.load(txn) < CLEANUP_FORMAT:
-        return
     for id in sorted(headless):
         txn.delete_many(Table.KEYS, [keys.cleanup(id), keys.compensated_child(id), keys.handled_child(id)])
         awaited_children.delete(txn, id)

@@ -13,12 +13,10 @@ from typing import Final, NamedTuple
 from tq.model.enums import FINAL_STATES, Reason, State
 from tq.model.explain_facts import CleanupStatus, WireFacts
 from tq.model.task_spec import parse
-from tq.statemachine import format_version
 from tq.statemachine.blockers import kinds
 from tq.statemachine.blockers.find import find_blockers
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.durable import cleanup_record, references, step_log
-from tq.statemachine.log_formats import CLEANUP_FORMAT
 from tq.statemachine.stored_text import VisibilityCheck
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
@@ -76,13 +74,11 @@ def explain_cleanup(
 
 
 def explain_unsupported(txn: ReadTxn, task: Task) -> str:
-    """Return a clause for a task whose ``wait_for_cleanup`` the cluster cannot or could not honour."""
+    """Return a clause for a task that finished before the cluster supported its ``wait_for_cleanup``."""
     if task.state is State.COMPLETED or not cleanup_record.is_requested(txn, task):
         return ""
     if task.state in FINAL_STATES and cleanup_record.read(txn, task.id) is None:
         return "; `wait_for_cleanup` had no effect, because the cluster's upgrade was not complete"
-    if format_version.load(txn) < CLEANUP_FORMAT:
-        return "; `wait_for_cleanup` has no effect until the cluster's upgrade is complete"
     return ""
 
 

@@ -22,11 +22,11 @@ import attrs
 
 from tq import limits
 from tq.model.enums import State
-from tq.statemachine import format_version, stored_text
+from tq.statemachine import stored_text
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import compensated_children, step_log
-from tq.statemachine.log_formats import END_ERRORS_FORMAT, FORMAT, GENERATED_FRAMES_FORMAT
+from tq.statemachine.log_formats import FORMAT, GENERATED_FRAMES_FORMAT
 from tq.statemachine.queues.interning import find_name
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
@@ -232,20 +232,19 @@ def _read_failure(
     raw = txn.get(Table.TASKS, id)
     if raw is None or raw[t.STATE_OFFSET] not in _FAILED_STATES:
         return None
-    task, state_format = t.unpack(id, raw), format_version.load(txn)
+    task = t.unpack(id, raw)
     row = find_last_error(txn, task)
     if row is not None:
         at_ms = row[history.ROW_ENDED_MS]
         error = stored_text.render_attempt_error(row[history.ROW_ERROR], task.timeout_ms, stored_text.hide_all)
-    # A task can be dead without a failed attempt, for example after its deadline. Report why it ended instead, provided
-    # that the cluster's log format is new enough for error filters to match such a reason.
-    elif task.state is State.DEAD and state_format >= END_ERRORS_FORMAT:
+    # A task can be dead without a failed attempt, for example after its deadline. Report why it ended instead.
+    elif task.state is State.DEAD:
         at_ms, error = task.ended_ms, t.final_state_error(task)
     else:
         return None
     queue, type_ = find_name(txn, keys.KIND_QUEUE, task.queue), find_name(txn, keys.KIND_TYPE, task.type)
     error_type, message, traceback = error
-    place = error_location(traceback, state_format)
+    place = error_location(traceback)
     kind = (queue, type_, error_type, place)  # Failures are grouped by this key.
     is_dead, steps = task.state is State.DEAD, step_log.read_header(txn, task)
     # The steps of a dead task may still be compensated later.
@@ -253,7 +252,6 @@ def _read_failure(
     is_undone_child = is_dead and compensated_children.find_compensation(txn, task, undo_cache) is not None
     is_retry_unsafe = is_undone_child and not steps.is_undone and not compensated_children.is_enforced(txn)
     may_change |= is_retry_unsafe or (is_dead and not is_undone_child and compensated_children.has_parent(txn, task))
-    may_change |= state_format < GENERATED_FRAMES_FORMAT and place.startswith(_GENERATED_PATHS)
     is_handled = handled.is_handled(txn, task)
     may_change |= is_handled and is_dead and compensated_children.has_parent(txn, task)
     unique_hash = task.unique_hash if is_dead and task.flags & t.UNIQUE_RUNNING else b""
@@ -285,7 +283,7 @@ def _find_first_occurrence(txn: ReadTxn, task: t.Task, error_type: str, place: s
         bytes_searched += size
         if row[history.ROW_ERROR] is not None:
             other_type, _message, traceback = row[history.ROW_ERROR]
-            if other_type == error_type and error_location(traceback, format_version.load(txn)) == place:
+            if other_type == error_type and error_location(traceback) == place:
                 return row[history.ROW_ENDED_MS], bytes_searched
     return None, bytes_searched
 

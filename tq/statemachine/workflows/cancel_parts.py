@@ -17,7 +17,6 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import WorkflowCancel
 from tq.statemachine.durable import awaited_children, cancelled_children
 from tq.statemachine.durable.compensated_children import ANCESTORS_MAX
-from tq.statemachine.log_formats import OWNERSHIP_FORMAT
 from tq.statemachine.tasks import cancel
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load, must_load
@@ -54,7 +53,7 @@ def cancel_workflow(ctx: ApplyContext, command: WorkflowCancel) -> object:
 
 def run_oldest(ctx: ApplyContext, budget: int) -> int:
     """Continue the oldest queued cancellation. Return how much of ``budget`` it used, or 0 if none is queued."""
-    first = cancel_request.read_oldest(ctx.txn) if ctx.state_format >= OWNERSHIP_FORMAT else None
+    first = cancel_request.read_oldest(ctx.txn)
     if first is None:
         return 0
     key, raw = first
