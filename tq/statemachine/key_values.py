@@ -24,9 +24,9 @@ from typing import Any, Final
 from tq import limits
 from tq.errors import TqError
 from tq.model import cbor
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import KEY_VALUE_UNCHANGED, KeyValueAction, KeyValuesExpire, KeyValuesUpdate
-from tq.statemachine.log_formats import SMALL_SLICES_FORMAT
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -103,8 +103,9 @@ def expire(ctx: ApplyContext, command: KeyValuesExpire) -> int:
     """Delete up to ``command.limit`` expired key-value entries, and return how many were deleted."""
     txn = ctx.txn
     expired = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.key_value_expiry(ctx.time_ms + 1, b""), command.limit)
+    is_old_format = ctx.state_format < replay_only.SMALL_SLICES_FORMAT
     for count, (expiry_key, _) in enumerate(expired):
-        if ctx.state_format >= SMALL_SLICES_FORMAT and ctx.is_read_budget_spent:
+        if ctx.is_read_budget_spent and not is_old_format:
             return count
         txn.delete(Table.KEYS, expiry_key)
         _expiry_ms, key_hash = keys.unpack_key_value_expiry(expiry_key)

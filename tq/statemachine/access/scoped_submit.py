@@ -14,9 +14,9 @@ from tq.auth.permissions import QueueScope
 from tq.errors import Backpressure
 from tq.model.declared_options import DEFAULT_QUEUE
 from tq.model.task_spec import Spec, parse_valid
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import SubmitGroups, SubmitScoped
-from tq.statemachine.log_formats import MANIFESTS_FORMAT
 from tq.statemachine.tasks import submit
 from tq.statemachine.views import queries
 
@@ -38,7 +38,8 @@ def submit_scoped(ctx: ApplyContext, command: SubmitScoped) -> object:
     scope = QueueScope(tuple(command.queues))
     for position, submitted in parse_valid(command.specs if command.queues else []).items():
         task = ctx.manifests.preview_parsed(submitted, command.specs[position])
-        if ctx.state_format >= MANIFESTS_FORMAT and submitted.queue == DEFAULT_QUEUE and task.queue not in scope:
+        is_old_format = ctx.state_format < replay_only.MANIFESTS_FORMAT
+        if submitted.queue == DEFAULT_QUEUE and task.queue not in scope and not is_old_format:
             return Backpressure("a deploy has just changed the queue of one of these tasks. Try again", retry_after=0)
         holder = queries.unique_holder(ctx.txn, task, ctx.time_ms)
         if holder is not None and scope.find_hidden(queries.queues_of(ctx.txn, holder) or ()):

@@ -23,9 +23,9 @@ from typing import Final, NamedTuple
 from tq import limits
 from tq.model import cbor
 from tq.model.enums import State
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
-from tq.statemachine.log_formats import SUSPECTS_FORMAT
 from tq.statemachine.settings import Settings
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import load, reschedule, to_pending, to_scheduled
@@ -55,8 +55,10 @@ class _LostRun(NamedTuple):
 
 def may_spare(state_format: int, settings: Settings, task: Task) -> bool:
     """Return whether a running task's neighbours determine if it survives the loss of its worker."""
+    if state_format < replay_only.SUSPECTS_FORMAT:
+        return False
     extra_crashes = task.crashes + 1 - settings.crashes_max
-    return state_format >= SUSPECTS_FORMAT and settings.crashes_max > 1 and 0 <= extra_crashes < EXTRA_CRASHES_MAX
+    return settings.crashes_max > 1 and 0 <= extra_crashes < EXTRA_CRASHES_MAX
 
 
 def find_spared(ctx: ApplyContext, tasks: Sequence[Task]) -> set[bytes]:

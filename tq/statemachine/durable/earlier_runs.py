@@ -1,4 +1,4 @@
-"""Decides which references (``references.py``) a task keeps after continue-as-new, from RUN_REFERENCES_FORMAT on.
+"""Decides which references (``references.py``) a task keeps after continue-as-new.
 
 Each reference has a *stamp* of the last run that recorded it. Continue-as-new starts a *sweep*, which visits the task's
 references in slices while the next run may already be running. It applies the first rule that fits:

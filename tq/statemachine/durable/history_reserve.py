@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import Final
 
 from tq import limits
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
-from tq.statemachine.log_formats import HISTORY_RESERVE_FORMAT
 from tq.statemachine.tasks.task import Task
 
 UNSTORED_HISTORY_ERROR: Final = "tq.worker.steps.writing.MemoryLost"
@@ -28,7 +28,9 @@ def has_room(ctx: ApplyContext, task: Task, record_count: int, size_bytes: int, 
             and undo_count <= limits.UNDOS_MAX + reserves * limits.RESERVE_UNDOS
         )
 
-    return fits(0) or (ctx.state_format >= HISTORY_RESERVE_FORMAT and fits(_count_reserves(ctx, task)))
+    if ctx.state_format < replay_only.HISTORY_RESERVE_FORMAT:
+        return fits(0)
+    return fits(0) or fits(_count_reserves(ctx, task))
 
 
 def _count_reserves(ctx: ApplyContext, task: Task) -> int:

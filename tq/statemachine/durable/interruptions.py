@@ -13,11 +13,10 @@ from __future__ import annotations
 from tq import limits
 from tq.model.enums import Reason, State
 from tq.model.task_spec import parse
-from tq.statemachine import format_version
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import UndosHold
 from tq.statemachine.durable import compensated_children, step_log, undo
-from tq.statemachine.log_formats import CHILD_HOLDS_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load
@@ -36,8 +35,7 @@ def list_to_hold(txn: ReadTxn, interrupted: list[tuple[bytes, bool]]) -> list[by
     ids = [id for id, holds_own in interrupted if holds_own]
     for id in dict(interrupted):
         ids += [saga.id for saga in compensated_children.find_cleanup_sagas(txn, id, cache)]
-    state_format = format_version.load(txn)
-    return [id for id in dict.fromkeys(ids) if undo.can_hold(txn, id) or _is_compensating(txn, id, state_format)]
+    return [id for id in dict.fromkeys(ids) if undo.can_hold(txn, id) or _is_compensating(txn, id)]
 
 
 def hold_all(ctx: ApplyContext, command: UndosHold) -> None:
@@ -48,25 +46,24 @@ def hold_all(ctx: ApplyContext, command: UndosHold) -> None:
 
 def hold_sagas(ctx: ApplyContext, task: Task) -> None:
     """Hold the compensations that cover a running child, whose attempt the broker is about to end."""
-    if (
-        ctx.state_format >= CHILD_HOLDS_FORMAT
-        and task.state is State.RUNNING
-        and compensated_children.may_be_child(task)
-    ):
+    if ctx.state_format < replay_only.CHILD_HOLDS_FORMAT:
+        return
+    if task.state is State.RUNNING and compensated_children.may_be_child(task):
         for saga in compensated_children.find_cleanup_sagas(ctx.txn, task.id, ctx.undo_cache):
             _hold(ctx, saga.id)
 
 
 def _hold(ctx: ApplyContext, id: bytes) -> None:
-    if _is_compensating(ctx.txn, id, ctx.state_format):
+    is_old_format = ctx.state_format < replay_only.CHILD_HOLDS_FORMAT
+    if _is_compensating(ctx.txn, id) and not is_old_format:
         _hold_remaining(ctx, id)
     elif (task := undo.find_owner(ctx.txn, id)) is not None:
         undo.hold(ctx, task)
 
 
-def _is_compensating(txn: ReadTxn, id: bytes, state_format: int) -> bool:
+def _is_compensating(txn: ReadTxn, id: bytes) -> bool:
     """Return whether the task's cleanup has reached its compensations, and can still postpone them."""
-    raw = txn.get(Table.TASKS, id) if state_format >= CHILD_HOLDS_FORMAT else None
+    raw = txn.get(Table.TASKS, id)
     return raw is not None and t.reason_of(raw) == Reason.CLEANUP and step_log.read_header_of(txn, id).is_undone
 
 

@@ -2,9 +2,9 @@
 
 - The same ID is created again whenever its key is used after a purge. Such a promise therefore leaves no tombstone, and
   is purged as soon as its value expires.
-- Task listings are ordered by ID, which shows nothing about the age of such a promise. From KEYED_PROMISES_FORMAT on, a
-  row lists each task with their ID prefix at a *position* that starts with its creation time, as other IDs do. Each new
-  row also lists a few of the tasks from before that format, in the order of their IDs.
+- Task listings are ordered by ID, which shows nothing about the age of such a promise. A row therefore lists each task
+  with their ID prefix at a *position* that starts with its creation time, as other IDs do. Each new row also lists a
+  few of the tasks that older releases stored without one, in the order of their IDs.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Final
 
 from tq import limits
 from tq.model.task_spec import PROMISE_ID_PREFIX, Spec
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.log_formats import KEYED_PROMISES_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.record_blocks import TIME_BYTES, pack_time
 from tq.statemachine.tasks.task import Task
@@ -43,7 +43,7 @@ def has_prefix(ids: list[bytes]) -> bool:
 
 def add(ctx: ApplyContext, task: Task) -> None:
     """Register a new task if its ID has the prefix of promises with a key. The caller saves it."""
-    if not task.id.startswith(PROMISE_ID_PREFIX) or ctx.state_format < KEYED_PROMISES_FORMAT:
+    if not task.id.startswith(PROMISE_ID_PREFIX) or ctx.state_format < replay_only.KEYED_PROMISES_FORMAT:
         return
     txn = ctx.txn
     _put_position(txn, task)

@@ -10,12 +10,12 @@ from typing import Final
 
 from tq import limits
 from tq.model import cbor
-from tq.statemachine.log_formats import RUN_REFERENCES_FORMAT
+from tq.statemachine import replay_only
 
 IDS_MAX: Final = 1_000
 """How many IDs of one record are tracked. The other tasks of a larger batch are retained only by ``kept_for``."""
 SHORT_IDS_MAX: Final = 8
-"""Before RUN_REFERENCES_FORMAT, a record with more IDs is not tracked at all."""
+"""The most IDs that a short record has."""
 _SHORT_RECORD_BYTES_MAX: Final = 4 * limits.KIB
 _SHORT_ARRAY_HEADERS: Final = range(0x85, 0x98)  # CBOR arrays of 5 to 23 items.
 _TASKS_KIND: Final = 4
@@ -27,7 +27,7 @@ def read_ids(record: bytes, log_format: int) -> list[bytes]:
 
     The result is empty for other kinds of records, and for malformed records.
     """
-    is_short_only = log_format < RUN_REFERENCES_FORMAT
+    is_short_only = log_format < replay_only.RUN_REFERENCES_FORMAT
     # Avoid decoding other records: byte 0 is the CBOR array header, and byte 1 is the record's kind.
     if len(record) <= 2 or record[1] != _TASKS_KIND or record[0] not in _SHORT_ARRAY_HEADERS:
         return []

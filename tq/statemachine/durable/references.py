@@ -1,7 +1,7 @@
 """Tracks the tasks and promises that a step history refers to, so that they live as long as a replay may read them.
 
-From REFERENCES_FORMAT on, each record of a submission or a wait adds a *reference*. A referenced item is retained with
-the task that refers to it (``workflows/retention_refs.py``), whether or not that task was ever suspended on it.
+Each record of a submission or a wait adds a *reference*. A referenced item is retained with the task that refers to it
+(``workflows/retention_refs.py``), whether or not that task was ever suspended on it.
 
 A promise is *owned* if its ``kept_for`` option names the task that refers to it. Workers set that option on promises
 without a key, which no other task can request. An owned promise that is still open is cancelled when its task
@@ -28,10 +28,10 @@ from typing import Final, NamedTuple
 from tq import limits
 from tq.model.enums import FINAL_STATES, Reason, State
 from tq.model.task_spec import PROMISE_ID_PREFIX, Spec, parse
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import cancelled_children, record_ids
-from tq.statemachine.log_formats import REFERENCES_FORMAT, RUN_REFERENCES_FORMAT
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
@@ -56,7 +56,7 @@ class Stamp(NamedTuple):
     """A point in the life of a task that continues as new.
 
     Attributes:
-        run: How often the task has continued, counting from RUN_REFERENCES_FORMAT on.
+        run: How often the task has continued. Runs before log format 6 are not counted.
         keyed_count: How many items with a keyed promise the task has referred to since it first continued.
     """
 
@@ -80,8 +80,7 @@ def read_current_stamp(ctx: ApplyContext, task_id: bytes) -> Stamp | None:
 
 def add(ctx: ApplyContext, task_id: bytes, record: bytes) -> None:
     """Protect each task, group or promise in a new step record from being purged, because a replay may read it."""
-    # Older log formats store no such rows, and their entries must still produce the same state.
-    if ctx.state_format < REFERENCES_FORMAT:
+    if ctx.state_format < replay_only.REFERENCES_FORMAT:
         return
     _add_all(ctx, task_id, record_ids.read_ids(record, ctx.state_format))
 
@@ -109,7 +108,7 @@ def add_kept_for(ctx: ApplyContext, spec: Spec) -> None:
 
     A record references only part of a large batch. The rest would be kept however often that task continues as new.
     """
-    if spec.kept_for is None or ctx.state_format < RUN_REFERENCES_FORMAT:
+    if spec.kept_for is None or ctx.state_format < replay_only.RUN_REFERENCES_FORMAT:
         return
     raw = ctx.txn.get(Table.TASKS, spec.kept_for) if spec.promise or is_child(spec.kept_for, spec.id) else None
     if raw is not None and t.state_of(raw) is State.RUNNING:
@@ -216,15 +215,14 @@ def take_closed_promises(ctx: ApplyContext, task: Task) -> list[Task]:
 def delete(ctx: ApplyContext, task: Task) -> None:
     """Stop retaining the items that a task refers to, because it is being purged.
 
-    A purged task's rows retain nothing, so a timer can delete most of them later. Before RUN_REFERENCES_FORMAT, all are
-    deleted immediately, and continue-as-new deletes them too.
+    A purged task's rows retain nothing, so a timer can delete most of them later.
     """
-    if ctx.state_format < RUN_REFERENCES_FORMAT:
+    if ctx.state_format < replay_only.RUN_REFERENCES_FORMAT:
         _delete_rows(ctx, task.id, None)
-    else:
-        ctx.txn.delete_many(Table.KEYS, [keys.current_run(task.id), keys.sweep(task.id)])
-        cancelled_children.delete(ctx, task)
-        delete_slice(ctx, task.id)
+        return
+    ctx.txn.delete_many(Table.KEYS, [keys.current_run(task.id), keys.sweep(task.id)])
+    cancelled_children.delete(ctx, task)
+    delete_slice(ctx, task.id)
 
 
 def delete_slice(ctx: ApplyContext, task_id: bytes) -> None:

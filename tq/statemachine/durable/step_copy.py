@@ -1,7 +1,7 @@
 """Copies step records from a finished task to the successor that reruns it (``run_again.py``).
 
-A step log can have 64 MiB, which is too much for one log entry. From SLICED_STEP_COPY_FORMAT on, the records are
-therefore copied in slices, and a timer starts each slice after the first.
+A step log can have 64 MiB, which is too much for one log entry. The records are therefore copied in slices, and a timer
+starts each slice after the first.
 
 Invariants:
 
@@ -17,11 +17,11 @@ from __future__ import annotations
 from typing import Final
 
 from tq import limits
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import record_ids, references, step_log
 from tq.statemachine.durable.pending_copy import FILLER, PendingCopy, read_pending_copy
-from tq.statemachine.log_formats import SLICED_STEP_COPY_FORMAT, SMALL_SLICES_FORMAT
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.store import keys
@@ -54,8 +54,8 @@ def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numb
         txn, successor.id, step_log.Header(len(numbers), undo_bytes, undo_count, is_durable=header.is_durable)
     )
     copy = PendingCopy(source=task.id, copied_count=0, due_ms=0, numbers=numbers)
-    # Log formats before SLICED_STEP_COPY_FORMAT have no timer for continuing a copy, so they copy everything now.
-    _copy_slice(ctx, successor.id, copy, SLICE_BYTES if ctx.state_format >= SLICED_STEP_COPY_FORMAT else _UNLIMITED)
+    budget_bytes = _UNLIMITED if ctx.state_format < replay_only.SLICED_STEP_COPY_FORMAT else SLICE_BYTES
+    _copy_slice(ctx, successor.id, copy, budget_bytes)
 
 
 def on_timer(ctx: ApplyContext, successor: bytes) -> None:
@@ -95,13 +95,13 @@ def _pop_pending_copy(ctx: ApplyContext, successor: bytes) -> PendingCopy | None
 def _copy_slice(ctx: ApplyContext, successor: bytes, copy: PendingCopy, budget_bytes: int) -> None:
     """Copy the next records, up to about ``budget_bytes``, and set a timer if any remain."""
     txn, number, size_bytes, cost_bytes = ctx.txn, copy.copied_count, 0, 0
+    id_cost_bytes = 0 if ctx.state_format < replay_only.SMALL_SLICES_FORMAT else step_log.RECORD_COST_BYTES
     while number < len(copy.numbers) and cost_bytes < budget_bytes:
         value = copy.read_source_row(txn, number)
         txn.put(Table.HISTORY, keys.step_log_row(successor, number), value)
         # The tasks that the record names must now be retained for the successor too.
         references.add(ctx, successor, record := value[step_log.TIME_BYTES :])
-        if ctx.state_format >= SMALL_SLICES_FORMAT:
-            cost_bytes += record_ids.estimate_count(record) * step_log.RECORD_COST_BYTES
+        cost_bytes += record_ids.estimate_count(record) * id_cost_bytes
         # A row is a timestamp followed by the record. The size counts only the record. The cost, which ``budget_bytes``
         # limits, adds a fixed amount per record.
         size_bytes += len(value) - step_log.TIME_BYTES

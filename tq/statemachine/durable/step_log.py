@@ -41,12 +41,12 @@ from tq.model.enums import ReportOutcome, State
 from tq.model.positions import ITEM_ID, STEP_ITEM_UNDO
 from tq.model.reports import Rejection, ReportStatus, stale_status
 from tq.model.task_spec import ON_DONE, encode, parse
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import values
 from tq.statemachine.commands import StepsAppend
 from tq.statemachine.durable import awaited_children, history_reserve, mailbox, pause_record, references
 from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
-from tq.statemachine.log_formats import CLEANUP_FORMAT, DURABLE_FORMAT, HANDLED_CHILDREN_FORMAT, VALUES_FORMAT
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.store import keys
@@ -67,7 +67,7 @@ class Header(NamedTuple):
             yet.
         is_undone: Whether compensation has started, or a successor has taken over the undos.
         successor: The ID of the task that took over the undos (``run_again.py``), or zeros.
-        is_durable: Whether only workers with ``Feature.DURABLE`` can run the task. Older formats cannot set it.
+        is_durable: Whether only workers with ``Feature.DURABLE`` can run the task.
         held_until_ms: The log time before which compensation must not start, because a step may still be running.
     """
 
@@ -145,7 +145,7 @@ def _append_step(
     undo_count = header.undo_count + (undo is not None)
     if not history_reserve.has_room(ctx, task, number + 1, size_bytes, undo_count):
         return Rejection(ReportOutcome.FULL).encode()
-    value = value_record.find_write(record) if ctx.format >= VALUES_FORMAT else None
+    value = None if ctx.format < replay_only.VALUES_FORMAT else value_record.find_write(record)
     if value is not None and (status := values.write(ctx, task, value)).__class__ is list:
         return status
     txn.put(Table.HISTORY, keys.step_log_row(id, number), keys.pack_u64(ctx.time_ms) + record)
@@ -153,8 +153,8 @@ def _append_step(
         txn.put(Table.HISTORY, keys.undo(id, number), undo)
         ctx.undo_cache.pop(id, None)
     # Older workers cannot replay some kinds of records (`is_durable_row`). After the first such record, `is_durable`
-    # restricts the task to newer workers. Log entries in older formats never set it.
-    is_durable = header.is_durable or (ctx.format >= DURABLE_FORMAT and is_durable_row(record))
+    # restricts the task to newer workers.
+    is_durable = header.is_durable or (False if ctx.format < replay_only.DURABLE_FORMAT else is_durable_row(record))
     write_header(
         txn, id, Header(number + 1, size_bytes, undo_count, is_durable=is_durable, held_until_ms=header.held_until_ms)
     )
@@ -172,7 +172,9 @@ def _append_step(
         task.flags |= t.HAS_CHECKPOINT_OR_STEPS
         txn.put(Table.TASKS, id, task.pack())
     references.add(ctx, id, record)  # This retains the tasks that the record names, because a replay may read them.
-    if is_durable and ctx.state_format >= CLEANUP_FORMAT:
+    if ctx.state_format < replay_only.CLEANUP_FORMAT:
+        return _APPLIED
+    if is_durable:
         awaited_children.add(txn, id, number, record)
     return _APPLIED
 
@@ -348,8 +350,9 @@ def delete(ctx: ApplyContext, task: t.Task) -> None:
         return
     ctx.read_bytes += header.deletion_cost_bytes
     if header.is_durable:
+        is_old_format = ctx.state_format < replay_only.HANDLED_CHILDREN_FORMAT
         # A running task's history is deleted only when it continues as new.
-        if ctx.state_format >= HANDLED_CHILDREN_FORMAT and task.state in (State.RUNNING, State.COMPLETED):
+        if task.state in (State.RUNNING, State.COMPLETED) and not is_old_format:
             awaited_children.mark_handled(ctx.txn, task.id)
         awaited_children.delete(ctx.txn, task.id)
     row_keys = [keys.step_log_row(task.id, number) for number in range(header.record_count)]

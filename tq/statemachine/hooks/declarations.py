@@ -21,12 +21,12 @@ from tq.model import cbor
 from tq.model.enums import Feature
 from tq.model.hooks import HookDeclaration, check_states, check_template
 from tq.model.task_spec import check_name
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.commands import HooksDeclare, HooksRemove
 from tq.statemachine.hooks import eviction
 from tq.statemachine.hooks.hook_index import Version
-from tq.statemachine.log_formats import DECLARATION_EVICTION_FORMAT, FORMER_HOOKS_FORMAT, HIDDEN_HOOKS_FORMAT
 from tq.store import keys
 from tq.store.tables import Table
 
@@ -38,10 +38,7 @@ def declare(ctx: ApplyContext, command: HooksDeclare) -> TqError | None:
         return SessionLost("cannot declare hooks: the worker session has ended. Open a new session")
     try:
         declarations = _validate(ctx, [HookDeclaration(*row) for row in command.declarations])
-        if ctx.state_format >= HIDDEN_HOOKS_FORMAT:
-            ctx.hooks.check_visible(declarations, ctx.scope_of(session))
-        if ctx.state_format >= DECLARATION_EVICTION_FORMAT:
-            eviction.make_capacity(ctx, declarations, ctx.scope_of(session))
+        _admit(ctx, session, declarations)
     except (InvalidRequest, PayloadTooLarge, PermissionDenied, Unsupported) as error:
         return error
     # The new versions are counted before the old ones are withdrawn, so that an unchanged version keeps its age.
@@ -87,7 +84,7 @@ def _validate(ctx: ApplyContext, declarations: list[HookDeclaration]) -> list[Ho
         distinct = list(_check_queues(tuple(queues)))
         valid[type_] = HookDeclaration(type_, distinct, check_states(states), template)
         route_count += ctx.hooks.count_new_routes(valid[type_])
-        if route_count > limits.HOOKS_MAX and ctx.state_format < DECLARATION_EVICTION_FORMAT:
+        if route_count > limits.HOOKS_MAX and ctx.state_format < replay_only.DECLARATION_EVICTION_FORMAT:
             raise eviction.table_full(type_)
     return list(valid.values())
 
@@ -97,10 +94,21 @@ def _check_queues(queues: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(sorted({check_name("hooks.queues", queue) for queue in queues}))
 
 
+def _admit(ctx: ApplyContext, session: Session, declarations: list[HookDeclaration]) -> None:
+    """Make room for a session's hooks, or raise an error if it may not replace the current ones or they do not fit."""
+    if ctx.state_format < replay_only.HIDDEN_HOOKS_FORMAT:
+        return
+    ctx.hooks.check_visible(declarations, ctx.scope_of(session))
+    if ctx.state_format < replay_only.DECLARATION_EVICTION_FORMAT:
+        return
+    eviction.make_capacity(ctx, declarations, ctx.scope_of(session))
+
+
 def _add(ctx: ApplyContext, declaration: HookDeclaration) -> list[list[Any]]:
     """Count one more session for a hook. Return ``[queue, version's position]`` for each of its routes."""
     type_, queues, states, template = declaration
-    if ctx.state_format >= FORMER_HOOKS_FORMAT:
+    is_old_format = ctx.state_format < replay_only.FORMER_HOOKS_FORMAT
+    if not is_old_format:
         ctx.hooks.note_name(ctx.txn, declaration)
     routes = ctx.hooks.by_type.setdefault(type_, {})
     position = keys.POSITION.pack(*ctx.next_position())
@@ -143,7 +151,9 @@ def _remaining_versions(ctx: ApplyContext, type_: str, queue: str) -> list[Versi
     """Drop a route's undeclared versions. An older one applies again only if one of its workers may see the newest."""
     versions = ctx.hooks.by_type[type_][queue]
     declared = [version for version in versions if version.sessions]
-    if declared and not versions[-1].sessions and ctx.state_format >= HIDDEN_HOOKS_FORMAT:
+    if ctx.state_format < replay_only.HIDDEN_HOOKS_FORMAT:
+        return declared or versions[-1:]
+    if declared and not versions[-1].sessions:
         route = [queue, declared[-1].position]
         sessions = (session for session in ctx.sessions.values() if _may_see(ctx, session, type_, queue))
         if not any(route in dict(_read_declared(ctx, session.id)).get(type_, ()) for session in sessions):
@@ -152,7 +162,9 @@ def _remaining_versions(ctx: ApplyContext, type_: str, queue: str) -> list[Versi
 
 
 def _may_see(ctx: ApplyContext, session: Session, type_: str, queue: str) -> bool:
-    return ctx.state_format < HIDDEN_HOOKS_FORMAT or not ctx.hooks.is_hidden(type_, queue, ctx.scope_of(session))
+    if ctx.state_format < replay_only.HIDDEN_HOOKS_FORMAT:
+        return True
+    return not ctx.hooks.is_hidden(type_, queue, ctx.scope_of(session))
 
 
 def _delete_obsolete(ctx: ApplyContext, types: Iterable[str], sessions: Iterable[Session]) -> None:

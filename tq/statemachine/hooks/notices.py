@@ -8,10 +8,9 @@ from uuid import UUID
 from tq import limits
 from tq.model.notices import NOTICE_HEADER, PURGE_MARK_PREFIX, build_template, mark_key
 from tq.model.task_spec import parse
-from tq.statemachine import key_values
+from tq.statemachine import key_values, replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.hooks import trigger
-from tq.statemachine.log_formats import NOTICES_FORMAT, PURGE_MARKS_FORMAT
 from tq.statemachine.tasks.task import Task
 from tq.store.tables import Table
 
@@ -26,7 +25,7 @@ def schedule(ctx: ApplyContext, task: Task) -> None:
 
     Unlike a hook, a notice does not retain its task. The user did not ask for it, and its queue may have no worker.
     """
-    if ctx.state_format < NOTICES_FORMAT:
+    if ctx.state_format < replay_only.NOTICES_FORMAT:
         return
     is_too_costly = task.spec_bytes > _FREE_SPEC_BYTES_MAX and ctx.is_read_budget_spent  # A command can cancel 1,000.
     if (is_too_costly or read_template(ctx, task.id)) and not _consume_purge_mark(ctx, task.id):
@@ -47,6 +46,6 @@ def read_template(ctx: ApplyContext, id: bytes) -> bytes | None:
 
 
 def _consume_purge_mark(ctx: ApplyContext, id: bytes) -> bool:
-    if ctx.state_format < PURGE_MARKS_FORMAT:
+    if ctx.state_format < replay_only.PURGE_MARKS_FORMAT:
         return False
     return key_values.remove(ctx, mark_key(PURGE_MARK_PREFIX, str(UUID(bytes=id))))

@@ -13,10 +13,10 @@ from tq.errors import InvalidRequest
 from tq.model.declared_options import KEY_MARK, WORKER_KEYS
 from tq.model.named_limits import LimitUse, check_counts, check_uses
 from tq.model.task_spec import encode_with, options_of, parse
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.limits import key_limits, task_limits
 from tq.statemachine.limits.definitions import limit_id
-from tq.statemachine.log_formats import ACCUMULATED_LIMITS_FORMAT
 from tq.statemachine.tasks.spec_changes import replace_spec
 from tq.statemachine.tasks.task import Task
 from tq.store.tables import Table
@@ -39,7 +39,7 @@ def adopt(ctx: ApplyContext, task: Task, adopted: list[list[Any]]) -> bool:
     added = check_uses("limits", adopted)
     names = {use.name for use in added}
     kept = [use for use in task.named.own if use.name not in names] if task.named else []
-    if ctx.state_format < ACCUMULATED_LIMITS_FORMAT:
+    if ctx.state_format < replay_only.ACCUMULATED_LIMITS_FORMAT:
         check_counts("limits", [*kept, *added], task_limits.count_key_limits(task))
     else:
         kept = _drop_obsolete(ctx, task, kept, limits.TASK_LIMITS_MAX - len(added))

@@ -13,6 +13,7 @@ from tq import limits
 from tq.errors import Conflict, InvalidRequest, NotFound, SessionLost, TqError
 from tq.model import cbor
 from tq.model.named_limits import check_limit_key, check_limit_name, parse_value
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import LimitChange, LimitsDeclare, Timer
 from tq.statemachine.commands.named_limits import SUBMITTER
@@ -20,7 +21,6 @@ from tq.statemachine.limits import charges, key_limits, rejected_calls
 from tq.statemachine.limits.definitions import Definition, limit_id, without_key
 from tq.statemachine.limits.limit_index import LimitIndex
 from tq.statemachine.limits.named_limit import NamedLimit
-from tq.statemachine.log_formats import DECLARATION_EVICTION_FORMAT, OFFERED_LIMITS_FORMAT
 from tq.store import keys
 from tq.store.tables import Table
 
@@ -31,11 +31,8 @@ OFFERED_NAMES_MAX: Final = limits.NAMED_LIMITS_MAX // 2
 def declare(ctx: ApplyContext, command: LimitsDeclare) -> TqError | None:
     """Replace the limits that a worker session declares."""
     if command.session not in ctx.sessions:
-        if (
-            command.session == SUBMITTER
-            and len(command.declarations) == 1
-            and ctx.state_format >= OFFERED_LIMITS_FORMAT
-        ):
+        is_old_format = ctx.state_format < replay_only.OFFERED_LIMITS_FORMAT
+        if command.session == SUBMITTER and len(command.declarations) == 1 and not is_old_format:
             return _offer(ctx, *command.declarations[0])
         return SessionLost("cannot declare limits: the worker session has ended. Open a new session")
     values: dict[str, tuple[str, str]] = {}
@@ -80,7 +77,7 @@ def _offer(ctx: ApplyContext, name: str, kind: str, text: str) -> TqError | None
 
 def count_for_offers(index: LimitIndex, state_format: int) -> int:
     """Return the number of names that count toward ``OFFERED_NAMES_MAX``."""
-    if state_format < DECLARATION_EVICTION_FORMAT:
+    if state_format < replay_only.DECLARATION_EVICTION_FORMAT:
         return len(index.definitions)
     return sum([not definition.is_retired for definition in index.definitions.values()])
 
@@ -99,8 +96,7 @@ def retire(ctx: ApplyContext, name: str) -> None:
     definition = ctx.named_limits.definitions.get(limit_id(name))
     if definition is not None:
         definition.is_removed = True
-        if ctx.state_format >= DECLARATION_EVICTION_FORMAT:
-            definition.removed_ms = ctx.time_ms
+        definition.removed_ms = 0 if ctx.state_format < replay_only.DECLARATION_EVICTION_FORMAT else ctx.time_ms
         definition.save(ctx.txn)
         _apply_value(ctx, name)
 
@@ -206,7 +202,7 @@ def _make_capacity(ctx: ApplyContext, names: list[str]) -> None:
         return
     retired = sorted((one.removed_ms, one.name) for one in definitions.values() if one.is_retired)
     unused = (name for _removed_ms, name in retired if name not in names and not _is_in_use(ctx, name))
-    evicted = list(islice(unused, excess)) if ctx.state_format >= DECLARATION_EVICTION_FORMAT else []
+    evicted = [] if ctx.state_format < replay_only.DECLARATION_EVICTION_FORMAT else list(islice(unused, excess))
     if len(evicted) < excess:
         raise InvalidRequest.of(
             "name",

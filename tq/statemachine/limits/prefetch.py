@@ -16,20 +16,22 @@ with ``Feature.RECALL`` therefore gets such tasks.
 from __future__ import annotations
 
 from tq.model.enums import Feature
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.limits import charges
 from tq.statemachine.limits.definitions import limit_id
 from tq.statemachine.limits.named_limit import NamedLimit
-from tq.statemachine.log_formats import LIMITED_PREFETCH_FORMAT
 from tq.statemachine.tasks.task import NamedLimits
 
 
 def is_supported(ctx: ApplyContext, session: Session) -> bool:
     """Return whether a session may prefetch tasks that have named limits or an order key."""
+    if ctx.state_format < replay_only.LIMITED_PREFETCH_FORMAT:
+        return False
     if ctx.settings.crashes_max == 1:  # One worker crash would make the tasks dead before they have started.
         return False
-    return ctx.state_format >= LIMITED_PREFETCH_FORMAT and Feature.RECALL in session.features
+    return Feature.RECALL in session.features
 
 
 def admit(ctx: ApplyContext, session: Session, named: NamedLimits) -> bool:

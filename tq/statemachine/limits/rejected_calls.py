@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from tq import limits
 from tq.model.enums import Reason, State
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts.session_state import read_leases
 from tq.statemachine.commands import Timer
 from tq.statemachine.limits import task_limits
-from tq.statemachine.log_formats import RESUME_WAKES_FORMAT
 from tq.statemachine.tasks.task import Event, Task, read_task
 from tq.statemachine.tasks.transitions import must_load, save, to_pending
 from tq.statemachine.workflows.dependencies import resume
@@ -23,7 +23,7 @@ from tq.store.txn import ReadTxn
 
 def add(ctx: ApplyContext, task: Task, limit: bytes, delay_ms: int) -> None:
     """List a running task, and the other items of its batch, at the limit that it has paused."""
-    if ctx.state_format < RESUME_WAKES_FORMAT:
+    if ctx.state_format < replay_only.RESUME_WAKES_FORMAT:
         return
     named, items = task_limits.attach(task), [task]
     if named.batch_size:

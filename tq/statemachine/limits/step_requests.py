@@ -15,6 +15,7 @@ from tq.errors import InvalidRequest, TqError
 from tq.model.enums import State
 from tq.model.named_limits import TASK_CHARGE, AcquireOutcome, LimitUse, Settlement, check_counts, check_uses
 from tq.model.reports import WaitBody
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.batches import carrier
 from tq.statemachine.commands import LimitsAcquire, LimitsSettle
@@ -23,7 +24,6 @@ from tq.statemachine.limits import charges, fair_lines, key_limits, rejected_cal
 from tq.statemachine.limits.fair_line_rows import advance_lines
 from tq.statemachine.limits.gates import Gates
 from tq.statemachine.limits.limit_index import Charge, read_charge, read_charges
-from tq.statemachine.log_formats import ACCUMULATED_LIMITS_FORMAT, SNOOZE_ERRORS_FORMAT
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import load, save, to_pending
 from tq.store import keys
@@ -110,7 +110,7 @@ def _check_step_uses(ctx: ApplyContext, task: Task, value: list[list[Any]]) -> t
                 "a step cannot use a concurrency limit that its task holds, "
                 "because it could wait for that slot forever. Remove the limit from the step or from the task",
             )
-    if ctx.state_format < ACCUMULATED_LIMITS_FORMAT:
+    if ctx.state_format < replay_only.ACCUMULATED_LIMITS_FORMAT:
         combined = own | {use.name: use for use in uses}
         check_counts("limits", list(combined.values()), task_limits.count_key_limits(task))
     return uses
@@ -178,7 +178,8 @@ def _pause(ctx: ApplyContext, task: Task, item: Settlement, name: str, key: str 
     limit, named = charges.load(ctx, name, key), task_limits.attach(task)
     if limit.paused_until_ms <= ctx.time_ms:
         named.pauses = min(named.pauses + 1, _DOUBLINGS_MAX)
-        if ctx.state_format >= SNOOZE_ERRORS_FORMAT:
+        is_old_format = ctx.state_format < replay_only.SNOOZE_ERRORS_FORMAT
+        if not is_old_format:
             limit.rejections, limit.error = limit.rejections + 1, item.error
     limit.paused_until_ms = max(limit.paused_until_ms, ctx.time_ms + min(duration_ms, limits.LIMIT_PAUSE_MS_MAX))
     key_limits.reevaluate_heads(ctx, limit)

@@ -18,11 +18,11 @@ from typing import Any, Final
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, PayloadTooLarge, PermissionDenied, SessionLost, TqError, Unsupported
 from tq.model import cbor
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.commands import ManifestDeclare
 from tq.statemachine.limits import limit_changes
-from tq.statemachine.log_formats import HOME_QUEUES_FORMAT
 from tq.statemachine.manifests.version import Version
 from tq.store import keys
 from tq.store.tables import Table
@@ -63,7 +63,8 @@ def on_session_end(ctx: ApplyContext, session: Session) -> None:
     ctx.txn.delete(Table.KEYS, keys.manifest_of_session(session.id))
     version.queues -= Counter(session.queues)
     served = version.declared_queues.intersection(session.queues)
-    if ctx.state_format >= HOME_QUEUES_FORMAT and not served <= version.home:
+    is_old_format = ctx.state_format < replay_only.HOME_QUEUES_FORMAT
+    if not served <= version.home and not is_old_format:
         version.home |= served
         version.save_state(ctx.txn)
     if not version.is_connected:

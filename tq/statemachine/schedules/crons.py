@@ -50,6 +50,7 @@ from tq.model import cbor
 from tq.model.declared_options import pin_queue
 from tq.model.enums import FINAL_STATES, STATE_NAMES, SUSPENDED_REASONS, State, SubmitOutcome
 from tq.model.task_spec import check_name, parse
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import (
     Cancel,
@@ -63,7 +64,6 @@ from tq.statemachine.commands import (
     Submit,
     Timer,
 )
-from tq.statemachine.log_formats import SCHEDULED_OPTIONS_FORMAT
 from tq.statemachine.schedules.schedule_spec import ScheduleSpec
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
@@ -450,8 +450,7 @@ def _submit_run(
     # The schedule remembers its unfinished tasks and the new one, so that it can detect overlapping runs.
     last_ids = [*_unfinished_runs(ctx.txn, schedule), id][-limits.CRON_RUNS_SEEN_MAX :]
     task = _keep_queue(ctx, schedule, schedule.plan.build_task(schedule.name, id, time_ms, earlier_runs))
-    # Older formats reject a task whose options are newer than the entry, and their logs must replay identically.
-    with ctx.use_state_format() if ctx.state_format >= SCHEDULED_OPTIONS_FORMAT else nullcontext():
+    with nullcontext() if ctx.state_format < replay_only.SCHEDULED_OPTIONS_FORMAT else ctx.use_state_format():
         item = submit(ctx, Submit([task]))[0]
     # ``submit`` returns a false value for a task that was created normally. For a duplicate, ``holder`` is the task
     # that has the unique key.

@@ -2,12 +2,11 @@
 
 A tombstone has one of two stored forms:
 
-- From COMPACT_TOMBSTONES_FORMAT on, a task leaves a *record* in a block (``record_blocks.py``). The record has the ID,
-  the expiry time, the start of the content hash, the queue's number, the state and the reason. The record of a task
-  with an idempotency key is in a second set of blocks, and ends with the hash of that key.
-- A group, and a task in an older format, leaves a *row* with a timer. The row is the CBOR array ``[hash, state,
-  ended_ms, until_ms, idempotency row key | null, reason]``. From COMPACT_TOMBSTONES_FORMAT on, it ends with the group's
-  queues.
+- A task leaves a *record* in a block (``record_blocks.py``). The record has the ID, the expiry time, the start of the
+  content hash, the queue's number, the state and the reason. The record of a task with an idempotency key is in a
+  second set of blocks, and ends with the hash of that key.
+- A group leaves a *row* with a timer. The row is the CBOR array ``[hash, state, ended_ms, until_ms, idempotency row key
+  | null, reason, queues]``. Before log format 6, tasks left rows too, and no row had the last field.
 
 Rows are never converted to records. They expire within one deduplication window.
 
@@ -25,9 +24,9 @@ from typing import Final, NamedTuple
 from tq.limits import ID_BYTES
 from tq.model import cbor
 from tq.model.enums import State
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
-from tq.statemachine.log_formats import COMPACT_TOMBSTONES_FORMAT
 from tq.statemachine.tasks.record_blocks import TIME_BYTES, RecordBlocks, pack_time
 from tq.store import keys
 from tq.store.tables import Table
@@ -46,8 +45,7 @@ class Tombstone(NamedTuple):
 
     Attributes:
         content: The content hash, or its start.
-        queues: A task's queue number or a group's queue names. It is None if the tombstone predates
-            COMPACT_TOMBSTONES_FORMAT.
+        queues: A task's queue number or a group's queue names. It is None if the tombstone predates log format 6.
     """
 
     content: bytes
@@ -108,7 +106,7 @@ def queues_of(txn: ReadTxn, id: bytes) -> Sequence[str] | None:
 def add_tasks(ctx: ApplyContext, tasks: Iterable[tuple[bytes, bytes, str | None, int, int, int, int]]) -> None:
     """Leave a tombstone for each ``(ID, content hash, idempotency key, queue, state, reason, end time)``."""
     until_ms = ctx.time_ms + ctx.settings.tombstone_keep_ms
-    if ctx.state_format < COMPACT_TOMBSTONES_FORMAT:
+    if ctx.state_format < replay_only.COMPACT_TOMBSTONES_FORMAT:
         for id, content, key, _queue, state, reason, ended_ms in tasks:
             row_key = None if key is None else keys.idempotency(key)
             _put_row(ctx, id, until_ms, [content, int(state), ended_ms, until_ms, row_key, reason])
@@ -130,7 +128,8 @@ def add_group(
     """Leave the tombstone of a group. It is a row, because a group can have many queues."""
     until_ms = ctx.time_ms + ctx.settings.tombstone_keep_ms
     fields: list[object] = [content, int(state), ended_ms, until_ms, None, reason]
-    _put_row(ctx, id, until_ms, [*fields, list(queues)] if ctx.state_format >= COMPACT_TOMBSTONES_FORMAT else fields)
+    is_old_format = ctx.state_format < replay_only.COMPACT_TOMBSTONES_FORMAT
+    _put_row(ctx, id, until_ms, fields if is_old_format else [*fields, list(queues)])
 
 
 @contextmanager

@@ -22,11 +22,11 @@ import attrs
 
 from tq import limits
 from tq.model.enums import State
-from tq.statemachine import stored_text
+from tq.statemachine import replay_only, stored_text
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import compensated_children, step_log
-from tq.statemachine.log_formats import FORMAT, GENERATED_FRAMES_FORMAT
+from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.queues.interning import find_name
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
@@ -64,9 +64,8 @@ def error_location(traceback: str, state_format: int = FORMAT) -> str:
     frames = [(path, name) for path, name in _FRAME.findall(traceback) if _LIBRARY_PATH.search(path) is None]
     if not frames:
         return ""
-    if state_format >= GENERATED_FRAMES_FORMAT:
-        frames = [(path, name) for path, name in frames if not path.startswith(_GENERATED_PATHS)] or frames
-    path, name = frames[-1]
+    skipped = () if state_format < replay_only.GENERATED_FRAMES_FORMAT else _GENERATED_PATHS
+    path, name = ([(path, name) for path, name in frames if not path.startswith(skipped)] or frames)[-1]
     return f"{'/'.join(_SLASHES.split(path)[-2:])}:{name}"
 
 
@@ -112,7 +111,6 @@ class FailureGroup:
         if failure.is_dead:
             self.dead += 1
             self.compensated += failure.is_compensated
-            self.is_retry_unsafe |= failure.is_retry_unsafe
             self.handled += failure.is_handled
             if failure.unique_hash and not failure.is_compensated:
                 self.held_keys += failure.is_key_held or failure.unique_hash in self.unique_hashes
@@ -145,7 +143,7 @@ class Failure:
     """One task's failure. ``kind`` is ``(queue, type, error class, location)``.
 
     ``first_ms`` and ``at_ms`` are the first and the last time that the task failed in this way. ``may_change`` means
-    that the record must not be reused, because a compensation or a newer log format can still change it.
+    that the record must not be reused, because a compensation can still change it.
     """
 
     kind: tuple[str, str, str, str]
@@ -158,7 +156,6 @@ class Failure:
     may_change: bool = False
     bytes_searched: int = 0
     message_hash: bytes = b""  # The hash also covers the part that was cut from a long message.
-    is_retry_unsafe: bool = False
     is_handled: bool = False
     unique_hash: bytes = b""  # Set for a dead task with a key that it holds while it runs.
     is_key_held: bool = False
@@ -250,8 +247,7 @@ def _read_failure(
     # The steps of a dead task may still be compensated later.
     may_change = is_dead and bool(task.flags & t.HAS_CHECKPOINT_OR_STEPS) and not steps.is_undone
     is_undone_child = is_dead and compensated_children.find_compensation(txn, task, undo_cache) is not None
-    is_retry_unsafe = is_undone_child and not steps.is_undone and not compensated_children.is_enforced(txn)
-    may_change |= is_retry_unsafe or (is_dead and not is_undone_child and compensated_children.has_parent(txn, task))
+    may_change |= is_dead and not is_undone_child and compensated_children.has_parent(txn, task)
     is_handled = handled.is_handled(txn, task)
     may_change |= is_handled and is_dead and compensated_children.has_parent(txn, task)
     unique_hash = task.unique_hash if is_dead and task.flags & t.UNIQUE_RUNNING else b""
@@ -269,7 +265,6 @@ def _read_failure(
         may_change=may_change,
         bytes_searched=bytes_searched,
         message_hash=message_hash,
-        is_retry_unsafe=is_retry_unsafe,
         is_handled=is_handled,
         unique_hash=unique_hash,
         is_key_held=bool(unique_hash) and is_key_held(txn, unique_hash),

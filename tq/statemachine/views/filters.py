@@ -23,11 +23,10 @@ from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.errors import InvalidRequest
 from tq.model.enums import KEY_HELD, KEY_STATUSES, STATE_GROUPS, State
 from tq.model.task_spec import parse
-from tq.statemachine import format_version
+from tq.statemachine import format_version, replay_only
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.session_state import read_worker_name
 from tq.statemachine.commands import FORMAT_BY_FILTER_LENGTH
-from tq.statemachine.log_formats import END_ERRORS_FORMAT, REDACTED_FILTERS_FORMAT
 from tq.statemachine.queues.interning import find_name, find_number
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.key_holders import find_other_key_holder
@@ -182,8 +181,9 @@ def redact_payload(fields: dict[str, Any], state_format: int) -> dict[str, Any]:
 
     The field is replaced instead of removed, so that a reused filter does not match every task.
     """
-    is_redacted = "payload" in fields and state_format >= REDACTED_FILTERS_FORMAT
-    return fields | {"payload": "(redacted)"} if is_redacted else fields
+    if state_format < replay_only.REDACTED_FILTERS_FORMAT:
+        return fields
+    return fields | {"payload": "(redacted)"} if "payload" in fields else fields
 
 
 class SearchPosition(NamedTuple):
@@ -260,9 +260,7 @@ class Matcher:
         self._has_worker_filter = task_filter.worker is not None
         self._worker_bytes = b"" if self._worker is None else self._worker.encode()
         self._state_format = format_version.load(txn)
-        # In newer state formats, a task that failed without a handler error, for example at its deadline, has an error
-        # that is derived from its final state and reason.
-        self._derives_errors_from_state = self._state_format >= END_ERRORS_FORMAT
+        self._ignores_final_states = self._state_format < replay_only.END_ERRORS_FORMAT
         self._needs_more_than_header = (
             self.reads_specs or (task_filter.worker, task_filter.error, task_filter.place) != (None,) * 3
         )
@@ -327,7 +325,7 @@ class Matcher:
           a worker.
         """
         has_history = raw[t.HISTORY_OFFSET : t.HISTORY_OFFSET + 4] != _NO_HISTORY
-        has_error = has_history or (self._derives_errors_from_state and raw[t.STATE_OFFSET] in STATE_GROUPS["failed"])
+        has_error = has_history or (raw[t.STATE_OFFSET] in STATE_GROUPS["failed"] and not self._ignores_final_states)
         if (self._error is not None or self._location is not None) and not has_error:
             return False
         if self._has_worker_filter and raw[t.STATE_OFFSET] in _STATES_WITH_WORKER:
@@ -362,11 +360,10 @@ class Matcher:
         for row in self._read_history(task):
             if row[history.ROW_ERROR] is not None:
                 return self._matches_error(row[history.ROW_ERROR])
-        return (
-            self._derives_errors_from_state
-            and task.state in STATE_GROUPS["failed"]
-            and self._matches_error(t.final_state_error(task))
-        )
+        if self._ignores_final_states:
+            return False
+        # A task that failed without a handler error, for example at its deadline, gets an error from its final state.
+        return task.state in STATE_GROUPS["failed"] and self._matches_error(t.final_state_error(task))
 
     def _matches_error(self, error: list[str]) -> bool:
         """Return whether an error, ``[class, message, traceback]``, has the class and code location in the filter."""

@@ -27,10 +27,9 @@ from tq.model import cbor
 from tq.model.enums import FINAL_STATES, Reason, State
 from tq.model.task_spec import Inputs
 from tq.model.workflow_parts import DELEGATED_STRICT_GROUP, PartRole
-from tq.statemachine import format_version, stored_text
+from tq.statemachine import format_version, replay_only, stored_text
 from tq.statemachine.attempts.feature_queues import NEEDS_DURABLE, NEEDS_INPUTS, NEEDS_STEPS
 from tq.statemachine.durable import step_log, suspension_record
-from tq.statemachine.log_formats import WORKFLOW_RULES_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.workflows import group, records
@@ -197,10 +196,8 @@ def find_direct_blocker(txn: ReadTxn, id: bytes, state: State) -> bytes | None:
 
     - A task that needs the result of ``id``. If ``id`` did not complete, skipped tasks do not count: they will not run.
     - An unfinished durable task that submitted ``id`` or waits for it.
-
-    State formats before WORKFLOW_RULES_FORMAT check only whether any task needs the result.
     """
-    if format_version.load(txn) < WORKFLOW_RULES_FORMAT:
+    if format_version.load(txn) < replay_only.WORKFLOW_RULES_FORMAT:
         return find_consumer(txn, id)
     if state is State.COMPLETED:
         return find_consumer(txn, id) or _find_durable_owner(txn, id)

@@ -11,9 +11,8 @@ from typing import Final
 from tq.errors import InvalidState, TqError
 from tq.model.enums import State
 from tq.model.task_spec import ON_SUCCESS
-from tq.statemachine import stored_text
+from tq.statemachine import replay_only, stored_text
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.log_formats import PURGED_FAILURES_FORMAT
 from tq.statemachine.tasks.task import HAS_PARENTS, Task
 from tq.statemachine.tasks.transitions import load
 from tq.statemachine.workflows import dependency_edges, group, group_parts, inputs, mirrors
@@ -30,7 +29,9 @@ _VISIT_COST_BYTES: Final = 128
 
 def validate_retry(ctx: ApplyContext, id: bytes) -> TqError | None:
     """Return an error if the task or group ``id`` has failed only because of members that were purged."""
-    if ctx.state_format >= PURGED_FAILURES_FORMAT and _Search(ctx).is_lost(id, depth=0, is_in_group=False):
+    if ctx.state_format < replay_only.PURGED_FAILURES_FORMAT:
+        return None
+    if _Search(ctx).is_lost(id, depth=0, is_in_group=False):
         return stored_text.RETRY_AFTER_PURGE(target=id.hex()).to_error(InvalidState)
     return None
 

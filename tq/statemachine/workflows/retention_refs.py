@@ -32,8 +32,8 @@ from typing import Final
 from tq import limits
 from tq.model.enums import FINAL_STATES, Reason, State
 from tq.model.task_spec import parse
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.log_formats import RUN_REFERENCES_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load, retention_ms
@@ -149,9 +149,11 @@ def _group_owner(ctx: ApplyContext, id: bytes) -> list[bytes]:
             kept_for = parse(raw).kept_for
             if kept_for is None:
                 return []
+            if ctx.state_format < replay_only.RUN_REFERENCES_FORMAT:
+                return [kept_for]
             # A task that has continued as new releases the member by deleting this row.
             is_released = txn.get(Table.KEYS, keys.dependent(first.id, kept_for)) is None
-            return [] if is_released and ctx.state_format >= RUN_REFERENCES_FORMAT else [kept_for]
+            return [] if is_released else [kept_for]
         # The first member is a nested group, so continue with that group's first member.
         id = first.id
     return []

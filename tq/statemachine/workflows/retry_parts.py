@@ -17,9 +17,9 @@ from tq import limits
 from tq.model.enums import FINAL_STATES, NO_FAILURE, Reason, State
 from tq.model.task_spec import ON_SUCCESS
 from tq.model.workflow_parts import RetryCursor
+from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.limits import key_limits
-from tq.statemachine.log_formats import CANCELLED_HANDLERS_FORMAT
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load, save
 from tq.statemachine.workflows import (
@@ -89,7 +89,7 @@ def _find_withdrawn_handlers(ctx: ApplyContext, workflow: Workflow, parts: list[
     The handle from ``submit()`` cancels by ID, which the record does not show. Once the steps have finished, its
     cancellation therefore looks like that of only the handlers. That handle's retry applies the same rule.
     """
-    if workflow.cancellation or workflow.has_resumed_part or ctx.state_format < CANCELLED_HANDLERS_FORMAT:
+    if workflow.cancellation or workflow.has_resumed_part or ctx.state_format < replay_only.CANCELLED_HANDLERS_FORMAT:
         return []
     handlers = [part for part in parts if part.is_error_handler and is_cancelled(ctx, part.id)]
     if not handlers:
