@@ -5,11 +5,13 @@ node executes it, and their states would then differ. Each entry therefore decla
 stops at an entry whose format is too new, and must be upgraded.
 
 Invariants:
-- An entry has the lowest format that supports all its commands. Old and new versions work together as long as no new
-  command is used, so a cluster can be upgraded one node at a time.
+- A leader writes no entry in a format below ``OLDEST_LIVE``. It uses a newer format only when all voters support it, so
+  a cluster can be upgraded one node at a time. A command that needs a newer format states it in ``Command.format``.
 - Improved rules for existing commands take effect with the first entry of a new format, and apply to all later entries.
-  Such code tests ``ApplyContext.state_format`` against the rule's constant in ``log_formats.py``. The leader
-  writes that first entry when all voters support the format and a command benefits from it (``preferred_format``).
+  Such code tests ``ApplyContext.state_format`` against the rule's constant in ``log_formats.py``, or in
+  ``replay_only.py`` once no cluster runs without the rule.
+- Earlier releases gave an entry the lowest format that supports its commands, so an entry's format can be lower than
+  the state's.
 - A command never changes its meaning, and commands from later formats do not exist in an older entry. An old log
   therefore always produces the same state.
 - Stored messages cannot change either, so they are codes and fields rather than sentences (``stored_text.py``).
@@ -22,7 +24,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from tq.statemachine.commands import Command
-from tq.statemachine.log_formats import FORMAT
+from tq.statemachine.log_formats import FORMAT, OLDEST_LIVE
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
@@ -36,16 +38,8 @@ class UnsupportedFormat(AssertionError):
 
 
 def required_format(commands: Sequence[Command]) -> int:
-    """Return the lowest format of an entry that can carry these commands."""
-    return max([command.format for command in commands], default=1)
-
-
-def preferred_format(commands: Sequence[Command]) -> int:
-    """Return the format that the leader uses for these commands once all voters support it.
-
-    This can be higher than the format that the commands require, because a newer format can have better rules for them.
-    """
-    return max([command.preferred_format for command in commands], default=1)
+    """Return the lowest format in which a leader may write these commands."""
+    return max([OLDEST_LIVE, *[command.format for command in commands]])
 
 
 def check_format(format_: object, index: int) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 
 from tests.simulation.statemachine import indexes, model_crons, model_key_values, query_checks
 from tests.simulation.statemachine.model import Model, StaleOrAlready
+from tests.simulation.statemachine.model_formats import lowest_format
 from tq.errors import TqError, from_wire
 from tq.model.enums import JOB_OPERATIONS, ReportOutcome, State, SubmitOutcome
 from tq.model.named_limits import GrantedLimits
@@ -78,8 +79,8 @@ class Harness:
 
     def _apply(self, commands: Sequence[c.Command]) -> ApplyResult:
         self.index += 1
-        # The first entry gives the state the newest rules. Later ones have the format that their commands declare.
-        raw = encode_entry(self.time_ms, commands, None if self.entries else FORMAT)
+        # The first entry gives the state the newest rules. They also apply to the lower formats that 0.14.0 writes.
+        raw = encode_entry(self.time_ms, commands, lowest_format(commands) if self.entries else FORMAT)
         self.entries.append((self.index, raw))
         return self.machine.apply(self.index, raw)
 

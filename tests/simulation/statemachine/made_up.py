@@ -69,31 +69,11 @@ def check_state_machine() -> None:
     def do(command: Any) -> Any:
         nonlocal index
         index += 1
-        raw = encode_entry(index, [command])
-        assert cbor2.loads(raw)[0] == command.format
-        return machine.apply(index, raw).responses[0]
+        return machine.apply(index, encode_entry(index, [command], FORMAT)).responses[0]
 
     plain, note, other = (
         encode_task(n, options) for n, options in enumerate(({1: "application/json"}, {NUMBER: "n"}, {NUMBER: "m"}))
     )
-    assert [
-        Submit(raws).format for raws in ([], [plain, plain], [plain, note], [encode_task(1, {1: "x", 10: ["t"]})])
-    ] == [
-        1,
-        1,
-        FORMAT,
-        1,
-    ]
-    wrong = [
-        b"",
-        b"\x86",
-        note[:-1],
-        note[:20],
-        b"\x86" + b"\xff" * 30,
-        encode_task(1, {NUMBER: 5}),
-        b"\x98\x06" + note[1:],
-    ]
-    assert [Submit([raw]).format for raw in wrong] == [1, 1, 1, 1, 1, FORMAT, FORMAT]
     assert do(Submit([plain, note])) == [0, 0]
     assert task_spec.parse(note).made_up == "n"  # type: ignore[attr-defined]
     flags = {id[-1]: t.unpack(id, raw).flags for id, raw in store.txn.scan(Table.TASKS, b"\0", None, 9)}

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from tests.simulation.statemachine import indexes
+from tests.simulation.statemachine.model_formats import lowest_format
 from tq.model.enums import FINAL_STATES, EventKind, Reason, State
 from tq.model.task_spec import parse
 from tq.statemachine import commands as c
@@ -42,7 +43,7 @@ class ReplicaPair:
 
     def apply_at(self, now_ms: int, commands: Sequence[c.Command], *, is_restarted: bool = False) -> ApplyResult:
         self.index += 1
-        data = encode_entry(now_ms, commands)
+        data = encode_entry(now_ms, commands, lowest_format(commands))
         if is_restarted:
             self.machines[1] = StateMachine(self.stores[1].txn)
         before = self.claimable()

@@ -14,7 +14,7 @@ import pytest
 from tests.simulation.statemachine.cleanup_generator import CleanupGenerator
 from tests.simulation.statemachine.generator import SESSIONS, CommandGenerator
 from tests.simulation.statemachine.harness import Harness
-from tests.simulation.statemachine.model_formats import UNMODELLED, needed_format
+from tests.simulation.statemachine.model_formats import UNMODELLED
 from tq import limits
 from tq.model.enums import Outcome
 from tq.statemachine import commands as c
@@ -32,7 +32,7 @@ UNMODELLED_OUTCOMES = {Outcome.FOLLOW}  # test_everything.py checks delegation a
 
 
 class Nodes(Harness):
-    """A harness that also checks the format that each command declares, and counts the commands and outcomes."""
+    """A harness that also counts the commands and outcomes."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -44,7 +44,6 @@ class Nodes(Harness):
 
     def apply_at(self, now_ms: int, commands: Sequence[c.Command], *, is_restarted: bool = False) -> ApplyResult:
         for command in commands:
-            assert command.format == needed_format(command), f"the format of {command}"
             self.seen[command.OP.name] += 1
             if isinstance(command, c.Audited):
                 self.seen[c.Op(command.command[0]).name] += 1
@@ -88,7 +87,7 @@ def run(seed: int, kind: type[CommandGenerator] = ModelledGenerator) -> Nodes:
 
 
 @pytest.mark.parametrize("first_seed", FIRST_SEEDS)
-def test_every_command_matches_the_model_and_declares_its_format(first_seed: int) -> None:
+def test_every_command_matches_the_model(first_seed: int) -> None:
     seen: Counter[str] = Counter()
     for seed in range(first_seed, first_seed + SEEDS_PER_TEST):
         print("seed", seed)

@@ -14,7 +14,6 @@ import pytest
 
 from tests.simulation.statemachine import indexes
 from tests.simulation.statemachine.harness import START_MS
-from tests.simulation.statemachine.model_formats import needed_format
 from tests.simulation.statemachine.replica_pair import ReplicaPair
 from tq import limits
 from tq.model.enums import FINAL_STATES, Feature, Outcome, State
@@ -56,7 +55,6 @@ class Nodes(ReplicaPair):
         return [t.unpack(id, raw) for id, raw in indexes.read_table(self.txn, Table.TASKS)]
 
     def run(self, now_ms, commands, *, is_restarted=False):
-        assert [command.format for command in commands] == list(map(needed_format, commands))
         self.announced |= self.apply_at(now_ms, commands, is_restarted=is_restarted).ready.keys()
         for _ in range(1_000):
             due = [

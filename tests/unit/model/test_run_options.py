@@ -8,7 +8,6 @@ from tq.model.task_spec import Retry
 from tq.protocol import fields as f
 from tq.statemachine import commands
 from tq.statemachine.decode import decode, to_array
-from tq.statemachine.log_formats import RUN_OPTIONS_FORMAT
 
 ID = bytes(16)
 
@@ -19,8 +18,8 @@ def items(options):
 
 def test_options_exist_only_in_their_format():
     command = commands.Report(ID, items([0, 1, list(Retry())]), 0)
-    assert (command.format, decode(to_array(command), RUN_OPTIONS_FORMAT)) == (RUN_OPTIONS_FORMAT, command)
-    assert decode(to_array(command), RUN_OPTIONS_FORMAT - 1) != command
+    assert decode(to_array(command), 11) == command
+    assert decode(to_array(command), 10) != command
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from tests.simulation.statemachine.model_formats import lowest_format
 from tq.model.enums import Outcome
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
@@ -26,8 +27,8 @@ def id_of(n: int) -> bytes:
 class Driver:
     """Applies commands to a state machine, one log entry at a time.
 
-    ``format_`` is the format of the entries. With None, each entry has the lowest format that it needs, as in a cluster
-    that was upgraded.
+    ``format_`` is the format of the entries. With None, each entry has the lowest format that it needs, as in the log
+    of an earlier release.
     """
 
     def __init__(self, settings: Settings = Settings(), format_: int | None = FORMAT) -> None:  # noqa: B008  # frozen
@@ -43,7 +44,9 @@ class Driver:
 
     def apply(self, *commands: c.Command) -> ApplyResult:
         self.index += 1
-        return self.machine.apply(self.index, encode_entry(self.now_ms, commands, self.format))
+        return self.machine.apply(
+            self.index, encode_entry(self.now_ms, commands, self.format or lowest_format(commands))
+        )
 
     def execute(self, command: c.Command) -> Any:
         return self.apply(command).responses[0]

@@ -17,7 +17,7 @@ from tq.statemachine import commands as c
 from tq.statemachine import format_version, stored_text
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.commands import Timer
-from tq.statemachine.log_formats import DURABLE_FORMAT, LIMITS_FORMAT, MESSAGE_CODES_FORMAT
+from tq.statemachine.replay_only import DURABLE_FORMAT, MESSAGE_CODES_FORMAT
 from tq.statemachine.views import failures, queries
 from tq.store.tables import Table
 
@@ -73,7 +73,7 @@ def test_displayed_wording_of_stored_messages(snapshot: Any) -> None:
 def test_stored_messages_decode_to_their_fields_and_hide_references(state_format) -> None:
     without_sentence = {stored_text.INVALID_LIMITS, stored_text.BATCH_LOST, stored_text.RETRY_OF_UNDONE_CHILD}
     without_sentence.add(stored_text.RETRY_AFTER_PURGE)
-    newer = without_sentence if state_format < LIMITS_FORMAT else set()
+    newer = without_sentence if state_format < MESSAGE_CODES_FORMAT else set()
     for template in set(TEMPLATES.values()) - {stored_text.TIMED_OUT} - newer:
         message = example(template)
         stored = cbor.loads(cbor.dumps(message.to_stored(state_format)))

@@ -12,7 +12,7 @@ from tq.model.notices import NOTICE_HEADER, NOTICE_QUEUE
 from tq.model.task_spec import Retry
 from tq.statemachine import commands as c
 from tq.statemachine import key_values
-from tq.statemachine.log_formats import NOTICES_FORMAT, PURGE_MARKS_FORMAT
+from tq.statemachine.replay_only import NOTICES_FORMAT, PURGE_MARKS_FORMAT
 from tq.statemachine.views import queries
 
 ASKS = {"headers": ((NOTICE_HEADER, "1"),)}

@@ -151,7 +151,7 @@ class SingleSubmissions:
         except TqError:
             return None
         task = machine.manifests.preview_parsed(submitted, message.specs[0])
-        is_scoped = scoped_submit.is_needed([submitted], has_groups=False, has_manifests=True)
+        is_scoped = scoped_submit.is_needed([submitted], has_groups=False)
         # A race for a unique key would fail the whole command, and a debounced task could replace another of the batch.
         if (is_scoped and (task.unique or task.debounce)) or self._writes.find_forbidden(connection, {0: task}):
             return None

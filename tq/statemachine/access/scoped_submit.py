@@ -21,16 +21,13 @@ from tq.statemachine.tasks import submit
 from tq.statemachine.views import queries
 
 
-def is_needed(tasks: Collection[Spec], *, has_groups: bool, has_manifests: bool = False) -> bool:
+def is_needed(tasks: Collection[Spec], *, has_groups: bool) -> bool:
     """Return whether a submission by an API key with queue restrictions needs the extra check of SUBMIT_SCOPED.
 
-    The check is needed if the submission has both a unique key and a dependency or group. With manifests, any task may
-    receive a unique key, and a task in the default queue may be redirected.
+    A dependency or a group needs it, because a manifest may give any task a unique key. So does a task in the default
+    queue, which a manifest may redirect.
     """
-    has_references = has_groups or any(task.depends_on for task in tasks)
-    if has_manifests:
-        return has_references or any(task.queue == DEFAULT_QUEUE for task in tasks)
-    return has_references and any(task.unique for task in tasks)
+    return has_groups or any(task.depends_on or task.queue == DEFAULT_QUEUE for task in tasks)
 
 
 def submit_scoped(ctx: ApplyContext, command: SubmitScoped) -> object:

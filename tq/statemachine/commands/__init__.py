@@ -1,7 +1,7 @@
 """The commands of the replicated log, and their responses. Start with ``base.py``.
 
 An entry is the CBOR array ``[format, time_ms, [command, ...]]``. A command is an array of its ``Op`` number followed by
-its fields in order. The entry's format is the lowest that supports all its commands (``format_version.py``).
+its fields in order. ``format_version.py`` explains the entry's format.
 
 The leader creates commands from requests and in its background services. The state machine validates them, and returns
 any error as the command's response, which is the same on every node. Randomness is part of the command (``draw``), so

@@ -13,7 +13,7 @@ Deduplication compares tasks as they were submitted, without the defaults.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from typing import Any, Final, cast
 
 import attrs
@@ -98,11 +98,6 @@ DEFAULT: Final = QueueSettings()
 
 
 # ---- Changing settings ----
-
-
-def required_format(changes: Iterable[Sequence[object]]) -> int:
-    """Return the oldest version of the log entry format that supports these ``[name, value]`` changes."""
-    return 3 if any(name in FORMAT_3_SETTINGS for name, _ in changes) else 2
 
 
 def apply_changes(

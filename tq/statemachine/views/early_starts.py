@@ -22,13 +22,8 @@ class Selection(enum.Enum):
     WORKFLOW = enum.auto()
 
 
-def has_early_start(
-    txn: ReadTxn, ids: list[bytes], now_ms: int, delay_ms: int, selection: Selection, *, keeps_starts: bool
-) -> bool:
-    """Return whether a retry that has not been applied yet will start a task early, unless it is for just that task.
-
-    ``keeps_starts`` means that the log format keeps the start times of the tasks that were not selected.
-    """
+def has_early_start(txn: ReadTxn, ids: list[bytes], now_ms: int, delay_ms: int, selection: Selection) -> bool:
+    """Return whether a retry that has not been applied yet will start a task early, unless it is for just that task."""
     only_task = read_task(txn, ids[0]) if len(ids) == 1 else None
     if only_task is not None and selection is Selection.IDS:
         return False
@@ -36,7 +31,7 @@ def has_early_start(
     for task in iter_tasks(txn, ids):
         is_lone_call = only_task is not None and task.id == ids[0] and not task.flags & (HAS_PARENTS | HAS_CHILDREN)
         if not is_lone_call and is_due_later(txn, task, now_ms + delay_ms):
-            is_kept = keeps_starts and task.id not in selected
+            is_kept = task.id not in selected
             if not is_kept or start_times.remaining_ms(txn, task, _read_spec(txn, task), now_ms) <= 0:
                 return True
     return False

@@ -7,7 +7,7 @@ import pytest
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq.limits import HOUR_MS
 from tq.statemachine import commands as c
-from tq.statemachine.log_formats import SUSPECTS_FORMAT
+from tq.statemachine.replay_only import SUSPECTS_FORMAT
 from tq.statemachine.settings import Settings
 from tq.statemachine.views.explain import explain
 

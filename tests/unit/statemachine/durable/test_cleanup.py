@@ -4,11 +4,10 @@ import pytest
 
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq.errors import InvalidState, StaleFence
-from tq.model import cleanup_rows, step_record
+from tq.model import cleanup_rows
 from tq.model.enums import Feature, ReportOutcome
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
-from tq.statemachine.log_formats import CLEANUP_FORMAT
 from tq.statemachine.salvage.repair import repair
 from tq.statemachine.salvage.rows import Losses
 from tq.statemachine.table_scan import scan
@@ -72,13 +71,6 @@ def test_explanation_does_not_reveal_hidden_tasks():
         assert facts["cleanup"] == status
         assert not [n for n in (CHILD, UNDO) if id_of(n).hex() in why or repr(id_of(n)) in repr(facts)]
         run_all(d)
-
-
-@pytest.mark.parametrize(("row", "is_raised"), [(step_record.START_ROW, False), (cleanup_rows.START_ROW, True)])
-def test_only_the_option_asks_for_the_new_format(row, is_raised):
-    command = c.StepsAppend([[id_of(SAGA), 1, 0, row, None, False]])
-    assert command.format < CLEANUP_FORMAT
-    assert (command.preferred_format == CLEANUP_FORMAT) == is_raised
 
 
 def in_phase(phase):

@@ -10,7 +10,8 @@ from tq.model.enums import STEP_HEADER, Feature
 from tq.model.task_spec import ON_DONE, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.durable import interruptions, step_log
-from tq.statemachine.log_formats import CLEANUP_FORMAT, FORMAT
+from tq.statemachine.log_formats import FORMAT
+from tq.statemachine.replay_only import CLEANUP_FORMAT
 from tq.store import keys
 from tq.store.tables import Table
 

@@ -14,7 +14,7 @@ from tq.model.task_spec import Spec, encode, promise_id
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import earlier_runs
-from tq.statemachine.log_formats import DURABLE_FORMAT
+from tq.statemachine.replay_only import DURABLE_FORMAT
 from tq.statemachine.views import queries
 from tq.store import keys
 from tq.store.tables import Table

@@ -12,7 +12,8 @@ from tq.model.enums import Outcome, SubmitOutcome
 from tq.model.task_spec import Spec, encode, promise_id
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
-from tq.statemachine.log_formats import DURABLE_FORMAT, FORMAT
+from tq.statemachine.log_formats import FORMAT
+from tq.statemachine.replay_only import DURABLE_FORMAT
 from tq.statemachine.views import listing
 from tq.store.tables import Table
 

@@ -11,12 +11,11 @@ from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound, from_wir
 from tq.model import cbor
 from tq.model.divergence import FIRST_DURABLE_KIND, Action, Cause, Divergence, encode_resolution
 from tq.model.enums import Feature, Outcome, ReportOutcome, State
-from tq.model.step_record import encode_result, encode_tasks
+from tq.model.step_record import encode_result
 from tq.model.task_spec import UNIQUE_PENDING
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import pause, pause_record, step_log
-from tq.statemachine.log_formats import DURABLE_FORMAT
 from tq.store import keys
 from tq.store.tables import Table
 
@@ -154,16 +153,6 @@ def test_durable_history_is_not_granted_to_old_workers() -> None:
     assert d.execute(c.RunAgain(id_of(2), TASK, [0])) == State.PENDING
     assert d.claim(session=OLD_SESSION) == []
     assert len(d.claim()) == 1
-
-
-def test_only_durable_rows_need_the_new_format() -> None:
-    formats = [c.StepsAppend([[TASK, 1, 0, row, None, False]]).format for row in (START_ROW, CHARGE_ROW, b"")]
-    assert formats == [DURABLE_FORMAT, 4, 4]
-
-
-def test_submission_by_a_plain_task_does_not_raise_the_format() -> None:
-    row = encode_tasks(b"k" * 16, "child", [id_of(2)])
-    assert c.StepsAppend([[TASK, 1, 0, row, None, False]]).preferred_format == 4
 
 
 @pytest.mark.parametrize(

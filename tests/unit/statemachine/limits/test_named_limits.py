@@ -10,11 +10,9 @@ from tq import limits
 from tq.errors import Conflict, InvalidRequest, NotFound
 from tq.model.enums import Outcome, ReportOutcome
 from tq.model.positions import GRANT_LIMITS
-from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.limits.gates import Gates
-from tq.statemachine.log_formats import LIMITS_FORMAT
 
 ONE_PER_SECOND = ("rate", "3600/h burst 1")
 ONE_SLOT = ("concurrency", "1")
@@ -441,16 +439,3 @@ def test_one_claim_keeps_the_order_of_limited_and_ordinary_tasks():
     d.add([60, 61], use(key="b"))
     d.submit(*range(62, 200))
     assert d.start(150) == [n for n in range(1, 153) if n not in (2, 61)]
-
-
-def test_every_command_that_carries_a_task_with_limits_declares_their_format():
-    spec = encode(Spec(id_of(1), "echo", b"", unique=("key", 1), limits=(use(),)))
-    commands = [
-        c.Submit([spec]),
-        c.SubmitScoped([spec]),
-        c.SubmitGroups([spec], []),
-        c.Signal(id_of(2), spec, "note", "", b""),
-        c.StepsAppend([[id_of(2), 1, 0, b"", spec, False]]),
-        c.CronSet(id_of(2), "nightly", {"task": spec}, "me"),
-    ]
-    assert {command.format for command in commands} == {LIMITS_FORMAT}

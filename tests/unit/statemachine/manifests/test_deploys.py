@@ -10,7 +10,7 @@ from tq.model.enums import Feature, Outcome, SubmitOutcome
 from tq.model.named_limits import LimitUse, Settlement
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
-from tq.statemachine.log_formats import PUBLISHED_LIMITS_FORMAT
+from tq.statemachine.replay_only import PUBLISHED_LIMITS_FORMAT
 from tq.statemachine.salvage.repair import repair
 from tq.statemachine.salvage.rows import Losses
 from tq.statemachine.settings import Settings

@@ -103,8 +103,6 @@ def test_newer_setting_is_rejected_in_older_format(name: str) -> None:
     with pytest.raises(Unsupported, match=name) as error:
         apply_changes(DEFAULT, [["max_length", 5], [name, None]], "ana", 9, 2)
     assert error.value.detail == {"field": name}
-    assert q.required_format([["max_length", 5]]) == 2
-    assert q.required_format([["max_length", 5], [name, None]]) == 3
 
 
 LIMITS = {"concurrency": 8, "key_concurrency": 1, "rate": "100/s", "key_rate": "5/m burst 2", "wait_max_ms": 60_000}

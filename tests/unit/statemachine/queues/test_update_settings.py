@@ -19,7 +19,7 @@ from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.commands import Timer
-from tq.statemachine.log_formats import QUEUE_EXPIRY_FORMAT
+from tq.statemachine.replay_only import QUEUE_EXPIRY_FORMAT
 from tq.statemachine.results import NO_TASK, NO_TYPE
 from tq.statemachine.settings import Settings
 from tq.statemachine.views import queries

@@ -7,7 +7,7 @@ from tq.model.enums import JOB_CANCEL, JOB_PURGE
 from tq.statemachine import commands as c
 from tq.statemachine.access import audit
 from tq.statemachine.decode import to_array
-from tq.statemachine.log_formats import REDACTED_FILTERS_FORMAT
+from tq.statemachine.replay_only import REDACTED_FILTERS_FORMAT
 from tq.statemachine.table_scan import scan
 from tq.statemachine.views.filters import Filter
 from tq.store.tables import Table

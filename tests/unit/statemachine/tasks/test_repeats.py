@@ -6,8 +6,8 @@ from tests.unit.statemachine.driver import Driver, id_of
 from tq.model.enums import Feature, Outcome, SubmitOutcome
 from tq.model.task_spec import Retry, Spec, encode
 from tq.statemachine import commands as c
-from tq.statemachine import format_version
-from tq.statemachine.log_formats import FORMAT, TRACE_HEADERS_FORMAT
+from tq.statemachine.log_formats import FORMAT
+from tq.statemachine.replay_only import TRACE_HEADERS_FORMAT
 from tq.statemachine.settings import Settings
 from tq.statemachine.tasks.repeats import find_differences
 
@@ -94,14 +94,6 @@ def test_repeats_within_one_batch(own):
     specs = [encode(Spec(id_of(n), "echo", b"", idempotency_key="key", headers=each)) for n, each in enumerate(headers)]
     first, *others = Driver().execute(c.Submit(specs))
     assert (first, [item[0] for item in others]) == (0, [DUPLICATE, CONFLICT])
-
-
-def test_a_traced_submission_does_not_end_the_downgrade_window():
-    d = prepare(keep, OLD, traced("a"))
-    d.format = None
-    command = c.Submit([encode(Spec(id_of(2), "echo", b"", idempotency_key="key", headers=traced("b")))])
-    d.execute(command)
-    assert format_version.preferred_format([command]) <= format_version.load(d.txn) == OLD
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from tq.model.enums import State, SubmitOutcome
 from tq.model.task_spec import Spec, encode, parse
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
-from tq.statemachine.log_formats import COMPACT_TOMBSTONES_FORMAT, DURABLE_FORMAT
+from tq.statemachine.replay_only import COMPACT_TOMBSTONES_FORMAT, DURABLE_FORMAT
 from tq.statemachine.settings import Settings
 from tq.statemachine.tasks import record_blocks, retention, task, tombstones
 from tq.store.tables import Table

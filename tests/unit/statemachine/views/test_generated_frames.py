@@ -9,8 +9,8 @@ import pytest
 from tests.unit.statemachine.driver import Driver
 from tq.model.enums import JOB_PURGE
 from tq.statemachine import commands as c
-from tq.statemachine.log_formats import GENERATED_FRAMES_FORMAT
-from tq.statemachine.views.failures import FailureSearch, error_location
+from tq.statemachine.replay_only import GENERATED_FRAMES_FORMAT
+from tq.statemachine.views.failures import error_location
 from tq.statemachine.views.filters import Filter
 
 GENERATED = '  File "<string>", line 2, in connect\n'
@@ -49,13 +49,3 @@ def test_bulk_operation_uses_the_location_of_its_log_format(format_, place):
     id = driver.new_operation_id()
     driver.execute(c.JobBegin(id, JOB_PURGE, Filter(place=place).to_command()))
     assert driver.execute(c.JobStep(id, 500))["done"] == 1
-
-
-def test_cached_failure_follows_the_log_format():
-    driver, search = fail_task(GENERATED_FRAMES_FORMAT - 1), FailureSearch()
-    for format_, place in PLACES:
-        driver.format = format_
-        driver.apply()
-        search = FailureSearch(search.next_cache)
-        list(search.run(driver.txn))
-        assert [group.place for group in search.groups.values()] == [place]

@@ -7,7 +7,8 @@ from tq.model.enums import SubmitOutcome
 from tq.model.task_spec import ON_DONE, Spec, encode
 from tq.sim.checkers.groups import check_groups
 from tq.statemachine import commands as c
-from tq.statemachine.log_formats import FORMAT, GROUP_MIRRORS_FORMAT
+from tq.statemachine.log_formats import FORMAT
+from tq.statemachine.replay_only import GROUP_MIRRORS_FORMAT
 from tq.statemachine.salvage.repair import repair
 from tq.statemachine.salvage.rows import Losses
 from tq.statemachine.settings import Settings
