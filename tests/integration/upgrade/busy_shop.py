@@ -8,6 +8,7 @@ Run as a program, the module submits tasks until the file ``STOP_LOAD`` exists, 
 
 from __future__ import annotations
 
+import inspect
 import os
 from pathlib import Path
 
@@ -27,7 +28,7 @@ if "DEPLOY" in os.environ:
     assert step_log.PATIENCE_MS  # Fails if the patched name no longer exists.
     step_log.PATIENCE_MS = 50  # By default, a task pauses after ten seconds, and each automatic try doubles that.
 
-app = App()
+app = App(edition=2027) if "edition" in inspect.signature(App).parameters else App()  # 0.9.0 added editions.
 approved = app.promise("approved", int)
 paid = app.signal("paid", int)
 

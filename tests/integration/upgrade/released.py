@@ -79,6 +79,10 @@ RELEASES = [
 PREVIOUS = RELEASES[-1]
 
 
+def find(commit: str) -> Release:
+    return next(release for release in RELEASES if release.commit == commit)
+
+
 def unpack(directory: Path, commit: str, path: str = "tq") -> Path:
     """Extract a commit's ``path`` into ``directory``, which the caller puts first on ``PYTHONPATH``.
 

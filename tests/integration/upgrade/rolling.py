@@ -6,9 +6,9 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.integration.cluster.processes import TQ_COMMAND, Broker, Sandbox, start_all
+from tests.integration.cluster.processes import TQ_COMMAND, Broker, Sandbox
 from tests.integration.upgrade.conftest import Old
-from tests.integration.upgrade.versions import SETTINGS, use_version
+from tests.integration.upgrade.versions import SETTINGS, start_cluster, use_version
 
 
 class Cluster:
@@ -18,13 +18,11 @@ class Cluster:
         broken: The nodes on which the new version fails to start.
     """
 
-    def __init__(self, sandbox: Sandbox, old: Old) -> None:
+    def __init__(self, sandbox: Sandbox, old: Old, created_by: Old | None = None) -> None:
         self.folder = sandbox.folder
         self.nodes = sandbox.brokers(3, SETTINGS)
         self.brokers = ",".join(node.address for node in self.nodes)
-        for node in self.nodes:
-            use_version(node, old)
-        start_all(self.nodes)
+        start_cluster(self.nodes, old, created_by)
         for node in self.nodes:
             self._keep_pid(node)
         self.broken: set[str] = set()

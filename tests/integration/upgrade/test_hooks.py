@@ -1,4 +1,4 @@
-"""Completion hooks during the upgrade from 0.4.0, which has none, and after a restore."""
+"""Completion hooks with a worker of the previous release that does not declare them, and after a restore."""
 
 import shutil
 
@@ -6,27 +6,21 @@ import pytest
 
 from tests.integration.cluster.processes import ROOT, eventually, tq
 from tests.integration.cluster.replication.node_files import config_of
-from tests.integration.upgrade import hooked_echo, released
+from tests.integration.upgrade import hooked_echo
 from tests.integration.upgrade.versions import SETTINGS, WAIT_S, use_version
 from tq import Client
 
 
-@pytest.mark.parametrize("old", [released.FOURTH], ids=lambda release: release.commit, indirect=True)
-def test_hook_needs_an_upgraded_broker_and_watches_the_tasks_of_old_workers(sandbox, old):
+@pytest.mark.release
+def test_hook_watches_the_tasks_of_old_workers_and_survives_a_restore(sandbox, previous):
     broker = sandbox.broker(SETTINGS)
-    use_version(broker, old)
+    use_version(broker, None)
     broker.start_ready()
     hook_worker = sandbox.worker(broker, hooked_echo.__name__, "--queues", "hooks", name="hooks", path=[ROOT])
-    old_worker = sandbox.worker(broker, "tq.samples", name="old", path=[old.code])
+    old_worker = sandbox.worker(broker, "tq.samples", name="old", path=[previous.code])
     hook_worker.start()
     old_worker.start()
     with Client(broker.address) as client:
-        client.wait(client.submit("echo", b"before").id, timeout=WAIT_S)
-        assert hook_worker.wait(WAIT_S) != 0
-        broker.kill()
-        use_version(broker, None)
-        broker.start_ready()
-        hook_worker.start()
         eventually("the hook is declared", lambda: bool(client.hooks()), hook_worker, WAIT_S)
         assert hook_worker.stop() == 0
         # The old worker serves the task without declaring the hook, which must not remove it.

@@ -1,4 +1,4 @@
-"""Tombstones across the upgrade from 0.4.0: the downgrade window, both stored forms, and backups."""
+"""Tombstones across the upgrade from 0.4.0: both stored forms and backups."""
 
 from __future__ import annotations
 
@@ -10,9 +10,8 @@ import pytest
 from tests.integration.cluster.processes import Sandbox, tq
 from tests.integration.upgrade import released
 from tests.integration.upgrade.conftest import Old
-from tests.integration.upgrade.versions import SETTINGS, WAIT_S, use_version
+from tests.integration.upgrade.versions import SETTINGS, WAIT_S, run, use_version
 from tests.support.stored_tasks import open_state
-from tq import Client
 from tq.broker.offline import restore
 from tq.statemachine import format_version
 from tq.statemachine.log_formats import FORMAT
@@ -20,9 +19,18 @@ from tq.statemachine.tasks import tombstones
 from tq.store.store import STORE_FORMAT
 from tq.system import RealClock, RealDisk, RealRandom
 
+PURGE = """
+import sys, tq
+with tq.Client(sys.argv[1]) as client:
+    ids = [client.submit("work", b"x", idempotency_key=key).id for key in sys.argv[2:]]
+    client.cancel(ids[-1])
+    client.purge(ids[-1])
+print(*ids)
+"""
+
 
 @pytest.mark.parametrize("old", [released.FOURTH], ids=lambda release: release.commit, indirect=True)
-def test_tombstones_survive_upgrade_downgrade_and_restore(sandbox: Sandbox, old: Old) -> None:
+def test_tombstones_survive_upgrade_and_restore(sandbox: Sandbox, old: Old) -> None:
     broker = sandbox.broker(SETTINGS)
     purged: dict[str, str] = {}
 
@@ -30,17 +38,14 @@ def test_tombstones_survive_upgrade_downgrade_and_restore(sandbox: Sandbox, old:
         """Check that all purged tasks are still duplicates, and purge another one."""
         use_version(broker, version)
         broker.start_ready()
-        with Client(broker.address) as client:
-            assert {key: client.submit("work", b"x", idempotency_key=key).id for key in purged} == purged
-            purged[key] = client.submit("work", b"x", idempotency_key=key).id
-            client.cancel(purged[key])
-            client.purge(purged[key])
+        *known, purged[key] = run(
+            PURGE, broker.address, version and version.code, [broker.address, *purged, key]
+        ).split()
+        assert known == list(purged.values())[:-1]
 
-    for version, key in ((old, "before"), (None, "in the window"), (old, "downgraded")):
-        run_version(version, key)
-        assert broker.stop() == 0
-    broker.environ["TQ_CLUSTER__DOWNGRADE_WINDOW_MS"] = "0"
-    run_version(None, "after the window")
+    run_version(old, "before")
+    assert broker.stop() == 0
+    run_version(None, "after")
     backup = sandbox.folder / "backup"
     assert tq("backup", str(backup), "--brokers", broker.address).returncode == 0
     assert broker.stop() == 0
@@ -56,7 +61,7 @@ def test_tombstones_survive_upgrade_downgrade_and_restore(sandbox: Sandbox, old:
         assert format_version.load(txn) == FORMAT
         ids = [bytes.fromhex(id.replace("-", "")) for id in purged.values()]
         assert all(tombstones.find(txn, id) for id in ids)
-        assert [tombstones.queues_of(txn, id) for id in ids] == [None, None, None, ["default"]]
+        assert [tombstones.queues_of(txn, id) for id in ids] == [None, ["default"]]
 
     rejected, config = sandbox.folder / "rejected", sandbox.folder / "rejected.toml"
     config.write_text(f'[node]\ndata_dir = "{rejected}"\n')
@@ -72,7 +77,6 @@ def test_tombstones_survive_upgrade_downgrade_and_restore(sandbox: Sandbox, old:
     assert f"format {STORE_FORMAT}" in old_restore.stderr
     assert [path.name for path in rejected.iterdir()] == ["lock"]
 
-    del broker.environ["TQ_CLUSTER__DOWNGRADE_WINDOW_MS"]
     use_version(broker, old)
     broker.start()
     assert broker.wait(WAIT_S) != 0

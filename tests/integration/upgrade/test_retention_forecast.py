@@ -6,7 +6,6 @@ import subprocess
 import pytest
 
 from tests.integration.cluster.processes import eventually
-from tests.integration.upgrade.released import FOURTH, unpack
 from tests.support.fault_injection.machine import Machines, skip_reason
 from tq import Client, TaskSpec
 from tq.bench.processes import TQ_COMMAND, Sandbox
@@ -20,12 +19,9 @@ def find_retention_findings(broker):
     return [finding for finding in findings if finding["about"] == "retention"]
 
 
-@pytest.mark.parametrize("release", [None, FOURTH], ids=["current", "0.4.0"])
-def test_doctor_warns_if_the_disk_is_too_small(release):
+def test_doctor_warns_if_the_disk_is_too_small():
     with Sandbox() as sandbox:
         broker = sandbox.broker({"limits": {"disk_free_min_bytes": 0}})
-        if release is not None:
-            broker.environ["PYTHONPATH"] = str(unpack(sandbox.folder / "release", release.commit))
         machine = Machines(sandbox.folder).under(broker)
         broker.start_ready()
         with Client(broker.address) as client:

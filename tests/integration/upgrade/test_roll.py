@@ -1,4 +1,4 @@
-"""Upgrades a release to the current code with ``tq cluster roll`` while tasks are submitted and run."""
+"""Upgrades the previous release to the current code with ``tq cluster roll`` while tasks are submitted and run."""
 
 from __future__ import annotations
 
@@ -9,14 +9,13 @@ import pytest
 
 from tests.integration.cluster.processes import Sandbox, eventually
 from tests.integration.cluster.replication.membership_commands import add, nodes_of
-from tests.integration.upgrade import released
 from tests.integration.upgrade.conftest import Old
 from tests.integration.upgrade.rolling import Cluster
 from tests.integration.upgrade.versions import WAIT_S
 from tq import Client
 from tq.bench.processes import pause_while_alive
 
-pytestmark = pytest.mark.parametrize("old", [released.SECOND], ids=["25ce1269"], indirect=True)
+pytestmark = pytest.mark.release
 
 
 class Deployment(Cluster):
@@ -49,8 +48,8 @@ class Deployment(Cluster):
         assert {(task.state, task.attempt) for task in tasks} == {("completed", 1)}
 
 
-def test_roll_loses_no_task_and_cluster_can_grow(sandbox: Sandbox, old: Old) -> None:
-    deployment = Deployment(sandbox, old)
+def test_roll_loses_no_task_and_cluster_can_grow(sandbox: Sandbox, previous: Old) -> None:
+    deployment = Deployment(sandbox, previous)
     with Client(deployment.brokers, timeout=WAIT_S) as client:
         leader = client.cluster_status()["cluster"]["leader"]
         code, output = deployment.roll(client, deployment.command)
@@ -63,8 +62,8 @@ def test_roll_loses_no_task_and_cluster_can_grow(sandbox: Sandbox, old: Old) -> 
         deployment.verify_tasks(client)
 
 
-def test_roll_stops_at_first_node_that_fails_to_start(sandbox: Sandbox, old: Old) -> None:
-    deployment = Deployment(sandbox, old)
+def test_roll_stops_at_first_node_that_fails_to_start(sandbox: Sandbox, previous: Old) -> None:
+    deployment = Deployment(sandbox, previous)
     with Client(deployment.brokers, timeout=WAIT_S) as client:
         client.transfer_leadership("n3")
         deployment.broken = {"n1"}

@@ -8,22 +8,27 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
-import lmdb
 import pytest
 
-from tests.integration.cluster.processes import Broker, Process, Sandbox, eventually, tq_within
+from tests.integration.cluster.processes import Process, Sandbox, eventually, tq_within
 from tests.integration.upgrade import busy_shop, released
 from tests.integration.upgrade.conftest import Old
 from tests.integration.upgrade.rolling import Cluster
 from tests.integration.upgrade.suspended import take_effects
-from tests.integration.upgrade.versions import WAIT_S, is_caught_up, read_digest, run
+from tests.integration.upgrade.versions import WAIT_S, is_caught_up, read_digest, read_formats, run
 from tq import Client
 from tq.bench.processes import pause_while_alive
-from tq.statemachine.log_formats import LIMITS_FORMAT
-from tq.store import keys, lmdb_file
-from tq.store.tables import Table
+from tq.statemachine.log_formats import OLDEST_LIVE
 
-RELEASES = released.RELEASES[released.RELEASES.index(released.FOURTH) :]
+CASES = [
+    pytest.param(released.PREVIOUS, 13, id="format 13"),
+    pytest.param(released.PREVIOUS, 12, id="format 12", marks=pytest.mark.release),
+    *(
+        pytest.param(release, 13, id=f"histories of {release.commit}")
+        for release in released.RELEASES[released.RELEASES.index(released.FOURTH) : -1]
+    ),
+]
+"""The release of the worker that starts the durable tasks, and the log format of the cluster."""
 RESULTS = {"timer": b"100", "promise": b"101", "signal": b"101", "child": b"201"}
 """The result of ``busy_shop.held`` for each kind of wait."""
 RESOLUTIONS = {
@@ -41,7 +46,7 @@ print(limited.submit().id, limited.submit().id)
 
 
 class Shop:
-    """Runs the workers and clients of ``busy_shop.py``. Its clients run the old release.
+    """Runs the workers and clients of ``busy_shop.py``. Its clients run the previous release.
 
     Attributes:
         ids: The IDs of the suspended and paused tasks, by order.
@@ -119,37 +124,33 @@ def stop(worker: Process) -> None:
     assert worker.stop(WAIT_S) == 0, worker.tail()
 
 
-def read_format(node: Broker) -> int:
-    """Return the log format in the node's last checkpoint. The node may be running."""
-    with lmdb.open(str(node.data / "store"), readonly=True, create=False, max_dbs=1, lib_version=0) as environment:
-        meta = environment.open_db(lmdb_file.table_name(Table.META), create=False)
-        with environment.begin(meta) as txn:
-            return keys.unpack_u64(txn.get(keys.FORMAT, b"")[:8])  # A checksum may follow.
-
-
-@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.commit)
+@pytest.mark.parametrize(("author", "log_format"), CASES)
 def test_upgrade_under_load_keeps_suspended_and_paused_tasks(
-    sandbox: Sandbox, release: released.Release, tmp_path: Path
+    sandbox: Sandbox,
+    previous: Old,
+    unpack_release: Callable[[released.Release], Old],
+    author: released.Release,
+    log_format: int,
 ) -> None:
-    old = Old(release, released.install(tmp_path, release.commit))
     early = ["early-promise", "early-signal", "early-child"]  # Old workers resume these tasks on upgraded brokers.
     late = [f"late-{wait}" for wait in RESULTS]  # Upgraded workers resume these tasks.
     paused = list(RESOLUTIONS)
-    cluster = Cluster(sandbox, old)
+    cluster = Cluster(sandbox, previous, unpack_release(released.THIRTEENTH) if log_format == 12 else None)
     with Client(cluster.brokers, timeout=WAIT_S) as client:
-        shop = Shop(sandbox, old, cluster, client)
+        shop = Shop(sandbox, previous, cluster, client)
 
-        # The old release suspends the tasks, and pauses some of them after a deploy.
-        first_worker = shop.start_worker("first", old.code, deploy=1)
+        # Old workers suspend the tasks, and pause some of them after a deploy.
+        first_worker = shop.start_worker("first", unpack_release(author).code, deploy=1)
         shop.load.start()
         shop.suspend(early + late)
-        old_workers = [shop.start_worker(f"old-{number}", old.code, deploy=2) for number in (1, 2)]
+        old_workers = [shop.start_worker(f"old-{number}", previous.code, deploy=2) for number in (1, 2)]
         stop(first_worker)
         shop.run_client(*(f"paid.send({shop.ids[order]!r}, 1)" for order in paused))
         shop.wait_for_reason("diverged", paused)
         old_versions = {node["version"] for node in client.cluster_status()["nodes"]}
 
         # Upgrade the brokers.
+        assert read_formats(client) == {log_format}
         code, output = cluster.run_roll(cluster.command, meanwhile=lambda: pause_while_alive(shop.load))
         assert code == 0, output
         assert old_versions.isdisjoint(node["version"] for node in client.cluster_status()["nodes"])
@@ -174,8 +175,7 @@ def test_upgrade_under_load_keeps_suspended_and_paused_tasks(
         shop.wait_for("the tasks have run", lambda: all(client.get(id).fence > fences[id] for id in fences))
         shop.wait_for_reason("diverged", paused)
 
-        # Nothing so far has ended the downgrade window. After 0.4.0, the first named limit does.
-        assert {read_format(node) for node in cluster.nodes} == {release.formats}
+        # The upgraded cluster enforces a new limit.
         shop.start_worker("limiting", None, deploy=3)
         allowed, blocked = run(SUBMIT_LIMITED, cluster.brokers, None).split()
         assert client.wait(allowed, WAIT_S).state == "completed"
@@ -184,7 +184,7 @@ def test_upgrade_under_load_keeps_suspended_and_paused_tasks(
         client.set_limit("daily", rate="100/s")
         assert client.wait(blocked, WAIT_S).state == "completed"
 
-        # The histories that the old release wrote continue in the new log format.
+        # The histories that the old release wrote continue.
         shop.wake("late")
         shop.wait_for_reason("diverged", paused)
         for order in paused:
@@ -213,7 +213,7 @@ def test_upgrade_under_load_keeps_suspended_and_paused_tasks(
             if process.alive and process not in cluster.nodes:
                 stop(process)
         eventually("all nodes are caught up and idle", lambda: is_caught_up(client), cluster.nodes[0], WAIT_S)
+        assert read_formats(client) == {OLDEST_LIVE}
     for node in cluster.nodes:
         node.kill()
-    assert {read_format(node) for node in cluster.nodes} == {max(LIMITS_FORMAT, release.formats)}
     assert len({read_digest(sandbox.folder, node) for node in cluster.nodes}) == 1

@@ -5,9 +5,10 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
-from tests.integration.cluster.processes import Broker
+from tests.integration.cluster.processes import Broker, start_all
 from tests.integration.upgrade.conftest import Old
 from tq import Client
 from tq.store.digest import state_digest
@@ -23,6 +24,13 @@ SETTINGS = {
 NO_WEB_UI = {"http": {"listen": ""}}
 """Keeps a broker with ``SETTINGS`` from serving its web UI on the default port."""
 WAIT_S = 60.0
+LEAVE_TOMBSTONE = """
+import sys, tq
+with tq.Client(sys.argv[1], timeout=60) as client:
+    id = client.submit("work").id
+    client.cancel(id)
+    client.purge(id)
+"""
 
 
 def use_version(broker: Broker, old: Old | None) -> None:
@@ -34,11 +42,11 @@ def use_version(broker: Broker, old: Old | None) -> None:
         broker.environ.pop("TQ_HTTP__LISTEN", None)
 
 
-def run(program: str, brokers: str, code: Path | None) -> str:
-    """Run a Python program to completion and return its output."""
+def run(program: str, brokers: str, code: Path | None, arguments: Sequence[str] = ()) -> str:
+    """Run a Python program to completion and return its output. Its default argument is ``brokers``."""
     paths = ":".join(map(str, filter(None, [code, HERE])))
     process = subprocess.run(
-        [sys.executable, "-P", "-c", program, brokers],
+        [sys.executable, "-P", "-c", program, *(arguments or [brokers])],
         env={"PYTHONPATH": paths, "TQ_BROKERS": brokers},
         capture_output=True,
         text=True,
@@ -47,6 +55,23 @@ def run(program: str, brokers: str, code: Path | None) -> str:
     )
     assert process.returncode == 0, process.stderr
     return process.stdout
+
+
+def start_cluster(nodes: Sequence[Broker], version: Old, created_by: Old | None = None) -> None:
+    """Start a cluster with ``version``. If an earlier release has created it, it keeps that release's log format."""
+    if created_by is not None:
+        start_cluster(nodes, created_by)
+        # A cluster that has never had a task would get the newest format immediately.
+        run(LEAVE_TOMBSTONE, ",".join(node.address for node in nodes), created_by.code)
+        for node in nodes:
+            node.kill()
+    for node in nodes:
+        use_version(node, version)
+    start_all(nodes)
+
+
+def read_formats(client: Client) -> set[int]:
+    return {node["log_format"] for node in client.cluster_status()["nodes"]}
 
 
 def is_caught_up(client: Client) -> bool:

@@ -59,7 +59,7 @@ class Operator:
 
     def run(self) -> None:
         """Perform one procedure. Consecutive seeds take turns. Raises ``TortureFailed`` or ``ProcessFailed``."""
-        if self._group.outdated:  # The other procedures would end the upgrade early, or need row checksums.
+        if self._group.outdated:  # The other procedures would end the upgrade early.
             self._lose_disk()
             return
         procedures = [self._replace, self._corrupt, self._lose_disk, self._corrupt]
