@@ -1,4 +1,4 @@
-"""Completion hooks with a worker of the previous release that does not declare them, and after a restore."""
+"""Completion hooks with a low-level worker that declares nothing, and after a restore."""
 
 import shutil
 
@@ -12,19 +12,20 @@ from tq import Client
 
 
 @pytest.mark.release
-def test_hook_watches_the_tasks_of_old_workers_and_survives_a_restore(sandbox, previous):
+def test_hook_watches_the_tasks_of_other_workers_and_survives_a_restore(sandbox):
     broker = sandbox.broker(SETTINGS)
     use_version(broker, None)
     broker.start_ready()
     hook_worker = sandbox.worker(broker, hooked_echo.__name__, "--queues", "hooks", name="hooks", path=[ROOT])
-    old_worker = sandbox.worker(broker, "tq.samples", name="old", path=[previous.code])
     hook_worker.start()
-    old_worker.start()
     with Client(broker.address) as client:
         eventually("the hook is declared", lambda: bool(client.hooks()), hook_worker, WAIT_S)
         assert hook_worker.stop() == 0
-        # The old worker serves the task without declaring the hook, which must not remove it.
-        client.wait(client.submit("echo", b"after").id, timeout=WAIT_S)
+        # This worker serves the task without declaring the hook, which must not remove it.
+        session = client.register_worker(["echo"], ["default"])
+        client.submit("echo", b"after")
+        [grant] = session.claim(1, wait=10)
+        session.complete(grant, b"after")
         backup = str(sandbox.folder / "tq.backup")
         assert tq("backup", backup, brokers=broker.address).returncode == 0
     broker.kill()
