@@ -62,9 +62,6 @@ FIRST_FORMAT: Final[dict[int, int]] = {
 
 An older node rejects the option, so all nodes must reject it in entries of an older format.
 """
-PREFERRED_FORMAT: Final[dict[int, int]] = {**FIRST_FORMAT, Option.DEPENDS_ON: 4}
-"""The format to use for each option as soon as every node supports it, because its rules were designed for the option.
-"""
 
 Inputs = tuple[tuple[bytes, str], ...]
 """The IDs of the tasks whose results or errors a task receives, each with a parameter name or an empty string."""

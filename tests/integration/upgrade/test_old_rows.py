@@ -44,7 +44,7 @@ def upgrade(broker: Broker) -> Client:
 
 @stored_by(released.FOURTH)
 def test_backlog_runs_in_batches(sandbox: Sandbox, old: Old, broker: Broker) -> None:
-    ids = [submit(broker, old, f"'measure', b'{{\"numbers\": {number}}}'") for number in (1, 2)]
+    ids = [submit(broker, old, f"'measure', b'{{\"item\": {number}}}'") for number in (1, 2)]
     with upgrade(broker) as client:
         sandbox.worker(broker, batch_workload.__name__, path=[ROOT]).start()
         assert [client.wait(id, WAIT_S).result for id in ids] == [b"2", b"2"]

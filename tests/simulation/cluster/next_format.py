@@ -13,5 +13,6 @@ NEXT = FORMAT + 1
 def add_next_format(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make every broker support ``NEXT``. The leader treats ``QueueSet`` as a command that this format has added."""
     monkeypatch.setattr(format_version, "FORMATS", range(1, NEXT + 1))
+    monkeypatch.setattr(commands.FormatUpgrade, "format", NEXT)
     monkeypatch.setitem(decode._COMMANDS_BY_FORMAT, NEXT, decode._COMMANDS_BY_FORMAT[FORMAT])
     monkeypatch.setattr(commands.QueueSet, "SINCE", NEXT)

@@ -60,8 +60,4 @@ MUTANTS = (
         "a deferred resolution is dropped",
         ("durable/pause.py", "if previous is not None and previous.deferred is not None:", "if False:"),
     ),
-    _state(
-        "a group does not declare the format of its tasks",
-        ("commands/tasks.py", "max(self.SINCE, format_of(self.specs), ", "max(self.SINCE, "),
-    ),
 )

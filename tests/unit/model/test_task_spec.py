@@ -444,25 +444,39 @@ def test_tasks_with_one_template_parse_alike_even_if_they_are_corrupt(options, t
     for at in range(len(valid)):
         raws.append(valid[:at])
         raws += [valid[:at] + bytes([byte]) + valid[at + 1 :] for byte in b"\0\x3f\x40\x41\x58\x59\x5a\x5f\x78\x86"]
-    firsts: dict[bytes, tuple[Spec | None, int]] = {}
+    firsts: dict[bytes, tuple[Spec | None, bool]] = {}
     for raw in raws:
         if split := task_spec.split_payload(raw):
             template, payload = split
-            spec, format_ = task_spec.parse_valid([raw]).get(0), task_spec.format_of([raw])
-            first, first_format = firsts.setdefault(template, (spec, format_))
+            spec, has_option = task_spec.parse_valid([raw]).get(0), has_newer_option([raw])
+            first, first_has_option = firsts.setdefault(template, (spec, has_option))
             assert spec == (first and task_spec.parse_like(first, raw, payload))
-            assert format_ == first_format
-    assert (parse(valid), task_spec.format_of([valid])) in firsts.values()
+            assert has_option == first_has_option
+    assert (parse(valid), has_newer_option([valid])) in firsts.values()
 
 
 @pytest.mark.parametrize("payload_bytes", [0, 1_000, 70_000])
 @pytest.mark.parametrize("position", range(3))
-def test_one_task_with_a_newer_option_decides_the_format_of_its_batch(payload_bytes, position):
+def test_one_task_with_a_newer_option_is_found_in_its_batch(payload_bytes, position):
     specs = [Spec(ID, "echo", bytes(payload_bytes), retry=Retry(7))] * 3
-    assert task_spec.format_of(map(encode, specs)) == 1
+    assert not has_newer_option(map(encode, specs))
     specs[position] = specs[position]._replace(fair_key="k")
-    assert task_spec.format_of(map(encode, specs)) == task_spec.FIRST_FORMAT[Option.FAIR_KEY]
+    assert has_newer_option(map(encode, specs))
+    assert not task_spec.has_any_option(map(encode, specs), frozenset({Option.DEPENDS_ON}))
     raw = encode(specs[position])
     malformed = raw.replace(b"echo", b"\xffcho")
-    assert task_spec.format_of([malformed]) == 1
-    assert task_spec.format_of([malformed, raw]) == task_spec.FIRST_FORMAT[Option.FAIR_KEY]
+    assert not has_newer_option([malformed])
+    assert has_newer_option([malformed, raw])
+
+
+def test_option_is_found_in_every_encoding_of_its_number():
+    fields = cbor.dumps([ID, "t", b"", "default", 150, {}])[:-1]
+    for number in task_spec.FIRST_FORMAT:
+        head = bytes((number,)) if number < 24 else bytes((0x18, number))
+        for written in (head, bytes((0x18, number)), bytes((0x19, 0, number)), bytes((0x1A, 0, 0, 0, number))):
+            assert has_newer_option([fields + b"\xa1" + written + b"\x01"]), (number, written)
+    assert not has_newer_option([fields + b"\xa1\x01\x61a"])
+
+
+def has_newer_option(encoded_tasks):
+    return task_spec.has_any_option(encoded_tasks, frozenset(task_spec.FIRST_FORMAT))

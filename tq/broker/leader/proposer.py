@@ -28,7 +28,7 @@ from typing import Final, NamedTuple
 import attrs
 
 from tq import limits
-from tq.broker.cluster.format_gate import FormatGate, find_required_format
+from tq.broker.cluster.format_gate import FormatGate
 from tq.broker.cluster.old_node_guard import OldNodeGuard
 from tq.broker.leader.pipeline import Pipeline
 from tq.broker.leader.submit_batching import Done, merge_submissions
@@ -212,13 +212,13 @@ class Proposer:
         format_ = self._format_gate.entry_format
         if format_ == format_version.FORMATS[-1]:
             return format_
-        return max(format_, *map(find_required_format, commands))
+        return max(format_, format_version.required_format(commands))
 
     def _reject_unsupported(self, batch: list[Proposal]) -> list[Proposal]:
         """Reject the commands whose format some voter cannot read, and return the others."""
         supported: list[Proposal] = []
         for proposal in batch:
-            rejection = self._format_gate.format_error(find_required_format(proposal.command))
+            rejection = self._format_gate.format_error(format_version.required_format([proposal.command]))
             if rejection is None:
                 supported.append(proposal)
             else:

@@ -24,7 +24,7 @@ from typing import Final
 from tq import limits
 from tq.errors import TqError
 from tq.model.task_options import Option
-from tq.model.task_spec import format_of
+from tq.model.task_spec import has_any_option
 from tq.statemachine.commands import Command, Submit
 
 Done = Callable[[object, int], None]
@@ -47,7 +47,7 @@ _DEPENDENT_OPTIONS: Final = frozenset(
 
 def are_independent(specs: list[bytes]) -> bool:
     """Return whether each of these encoded tasks has the same outcome in a batch as on its own."""
-    return format_of(specs, dict.fromkeys(_DEPENDENT_OPTIONS, 2)) == 1
+    return not has_any_option(specs, _DEPENDENT_OPTIONS)
 
 
 def merge_submissions(commands: list[tuple[Command, Done]]) -> list[tuple[Command, Done]]:

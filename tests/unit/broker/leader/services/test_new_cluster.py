@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import attrs
 import pytest
 
 from tests.simulation.cluster.next_format import NEXT, add_next_format
 from tests.unit.broker.rig import BrokerRig, task
 from tq import limits
+from tq.broker.embedded.record import record_start
 from tq.statemachine.log_formats import FORMAT
+from tq.util.queue_directory import QueueDirectory
 
 
 def test_new_cluster_starts_with_the_newest_format(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -30,6 +34,15 @@ def test_upgraded_cluster_can_be_downgraded_until_the_window_ends(upgraded: Brok
     assert upgraded.broker.replica.applier.machine.format == FORMAT
     upgraded.advance_ms(2_000)
     assert upgraded.broker.replica.applier.machine.format == NEXT
+
+
+def test_embedded_broker_continues_the_window_of_its_predecessor(upgraded: BrokerRig, tmp_path: Path) -> None:
+    directory = QueueDirectory(str(tmp_path))
+    for expected in (FORMAT, NEXT):
+        upgraded.restart()
+        record_start(directory, {}, upgraded.broker, upgraded.broker.clock)
+        upgraded.advance_ms(limits.DOWNGRADE_WINDOW_MS_DEFAULT * 2 // 3)
+        assert upgraded.broker.replica.applier.machine.format == expected
 
 
 def test_size_limit_follows_the_configuration(upgraded: BrokerRig) -> None:
