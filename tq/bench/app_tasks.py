@@ -7,7 +7,7 @@ from array import array
 
 from tq import App
 
-app = App(edition=2027)
+app = App()
 _starts = array("d")  # Pairs of a planned arrival and a start, on the monotonic clock that local processes share.
 
 

@@ -18,7 +18,7 @@ SHORT_CALL_SECONDS: Final = 0.2
 STARTS_PER_SECOND: Final = 50
 BATCH_SIZE: Final = 64
 
-app = App(edition=2027)
+app = App()
 requests = app.limit("provider.requests", rate=f"{REQUESTS_PER_WINDOW * DECLARED_PERCENT // 100}/m")
 tokens = app.limit("provider.tokens", rate=f"{TOKENS_PER_WINDOW * DECLARED_PERCENT // 100}/m")
 rate = app.limit("shared.rate", rate=f"{STARTS_PER_SECOND}/s")

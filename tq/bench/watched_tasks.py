@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tq import App, Finished
 
-app = App(edition=2027)
+app = App()
 
 
 @app.task(name="bench.watched")

@@ -88,7 +88,7 @@ def plan_resources(handlers: Handlers, factories: Mapping[str, Factory], app: ob
     default_executors: set[str] = {handler.executor for handler in handlers if handler.executor in RUNTIMES} or {
         "async"
     }
-    if getattr(app, "_default_runtime", None) == "asyncio":
+    if getattr(app, "_runtime", "trio") != "trio":
         default_executors = {"asyncio"}
     locations: dict[Location, list[str]] = {"process": [], "child": [], "trio": [], "asyncio": []}
     for name, factory in factories.items():

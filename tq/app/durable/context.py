@@ -9,6 +9,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from tq import limits
+from tq.app.durable.plain_tasks import check_may_wait
 from tq.app.wrong_calls import misplaced_call_error
 from tq.client.validation import to_ms
 from tq.errors import InvalidState
@@ -47,8 +48,8 @@ def unrecorded(step_id: bytes) -> Iterator[None]:
 def may_be_replayed() -> bool:
     """Return whether the running task has a step history.
 
-    An error that depends on the clock or on the app's edition must not arise there, because a replay could then fail
-    where the first run has succeeded.
+    An error that depends on the clock or on another task's declaration must not arise there, because a replay could
+    then fail where the first run has succeeded.
     """
     context = CURRENT.get(None)
     return context is not None and context.step_log is not None
@@ -58,14 +59,17 @@ def context_for_wait(action: str) -> AttemptContext | None:
     """Return the context in which to record a wait, or None if no worker is running this code.
 
     Only a context that a worker created has a ``channel``. Raises ``InvalidState`` inside a step. ``action`` names the
-    wait in that error's message.
+    wait in that error's message. Stops a task that may not wait.
     """
     context = CURRENT.get(None)
     if CURRENT_STEP.get() is not None and context is not None and context.channel is not None:
         raise misplaced_call_error(
             f"cannot {action} inside a step, because a step cannot be suspended. Move the wait into the task function."
         )
-    return None if context is None or context.channel is None else context
+    if context is None or context.channel is None:
+        return None
+    check_may_wait(context, action)
+    return context
 
 
 def step_log_for_marker(call: str) -> StepLog | None:
@@ -81,7 +85,9 @@ def step_log_for_marker(call: str) -> StepLog | None:
             f"cannot call `{call}` inside a step, because a replay does not run the step's body. Call it in the task "
             "function."
         )
-    return context.ensure_step_log()
+    step_log = context.ensure_step_log()
+    step_log.is_in_prelude = False
+    return step_log
 
 
 def to_timeout_ms(timeout: Seconds | None) -> int | None:

@@ -242,7 +242,7 @@ class _Hasher:
 
 def _encode_for_key(codec: Codec, value: Any, hint: Any, sent: bytes | None) -> bytes:
     """Return the codec's output without the options of ``JsonCodec``. ``sent`` is its ordinary output, if known."""
-    if sent is not None and not may_differ_from_key_form(codec, value, hint):
+    if sent is not None and not may_differ_from_key_form(value, hint):
         return sent
     # Some models can be sent only with an option, so no history has another key for them. Release 0.8.0 does not
     # standardize values, so both forms are tried without that first.

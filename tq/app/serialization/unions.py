@@ -6,7 +6,7 @@ such as ``{"tq:str": "0192..."}``. This happens with ``UUID | str`` and a string
 classes that have the same fields.
 
 Workers of release 0.1.0 do not understand tags, so values that they read correctly stay untagged. Lists and tuples
-count as equivalent, and so do equal numbers. ``union_tags`` has the stricter rule of ``JsonCodec(tag_unions=True)``.
+count as equivalent, and so do equal numbers. ``union_tags`` has the stricter rule by which values are written.
 
 With a recursive type, each member would convert every level again, which takes ``2 ** depth`` steps. Unions in such a
 type therefore memoize their results while one value is converted.

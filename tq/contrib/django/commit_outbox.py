@@ -15,7 +15,7 @@ from tq.app.interfaces import AppInterface
 from tq.client.operations.outbox import Outbox, OutboxEntry, current_outbox, is_atomic_batch, send
 from tq.client.sync_client import client_method
 from tq.contrib.django.async_transactions import ConnectionHandle, find_enclosing_connections
-from tq.contrib.django.real_broker_warning import warn_if_testing
+from tq.contrib.django.real_brokers import reject_if_testing
 from tq.contrib.django.submission import report_unsubmitted
 from tq.errors import TqError
 from tq.util.submission_log import is_in_log_handler
@@ -56,7 +56,7 @@ class _CommitOutbox:
         """Send the entries. Log those that fail, and then raise the first error for Django to report."""
         failures: dict[OutboxEntry, TqError] = {}
         sent = 0
-        warn_if_testing(self.app)
+        reject_if_testing(self.app)
         try:
             for batch in _split(entries):
                 outcomes = _send(self.app.client, [(entry.data, 0) for entry in batch], None, batch[0].parent)

@@ -12,7 +12,7 @@ from django.test.utils import setup_test_environment, teardown_test_environment
 
 from tests.unit.contrib.django_site import BACKEND
 from tq import BrokerUnavailable, group
-from tq.contrib.django import app, on_commit, real_broker_warning
+from tq.contrib.django import app, on_commit, real_brokers
 from tq.contrib.django.framework import framework
 from tq.contrib.django.watched_files import TemplateWatch, list_templates, list_translations
 from tq.testing import inline
@@ -52,7 +52,7 @@ def django_test():
         "enqueue_on_commit": True,
         "submit_on_commit": True,
     }
-    real_broker_warning._WARNED.clear()
+    real_brokers._WARNED.clear()
     setup_test_environment()
     with override_settings(TASKS={"default": BACKEND | {"OPTIONS": options}}):
         yield

@@ -1,11 +1,11 @@
-"""Warns when a test reaches a real broker, whose workers would run its tasks on another database."""
+"""Keeps Django tests away from real brokers, whose workers would run its tasks on another database."""
 
 from __future__ import annotations
 
 import sys
 import warnings
 from typing import Final
-from weakref import WeakKeyDictionary
+from weakref import WeakSet
 
 from django.conf import settings
 from django.db import connections
@@ -16,11 +16,6 @@ from tq.client.operations.outbox import current_outbox
 from tq.errors import ConfigError
 from tq.util.submission_log import get_submission_logger
 
-MESSAGE: Final = (
-    "tq: a test is submitting a task without a test broker. If a real broker receives the task, a worker runs it "
-    "outside the test's database, even after a TestCase rolls back. Use `with tq.testing.inline(app):` or "
-    "`tq.testing.memory_broker()`."
-)
 REJECTION: Final = (
     "cannot submit a task from a test without a test broker, because a real worker would run it outside the test's "
     "database. Use `with tq.testing.inline(app):` or `tq.testing.memory_broker()`. If the test needs a real broker, "
@@ -32,19 +27,13 @@ WEB_UI_MESSAGE: Final = (
     "`with app.embedded(concurrency=0):`."
 )
 
-_WARNED: Final[WeakKeyDictionary[AppInterface, set[str]]] = WeakKeyDictionary()
+_WARNED: Final[WeakSet[AppInterface]] = WeakSet()
 
 
-def warn_if_testing(app: AppInterface) -> None:
-    """Warn, once per app, if the submission that follows would leave a Django test.
-
-    Raises ``ConfigError`` instead if the app's edition rejects such a submission.
-    """
-    if not _is_testing() or app.has_client_override or current_outbox() is not None:
-        return
-    if app._edition.rejects_real_broker_in_tests:
+def reject_if_testing(app: AppInterface) -> None:
+    """Raise ``ConfigError`` if the submission that follows would leave a Django test."""
+    if _is_testing() and not app.has_client_override and current_outbox() is None:
         raise ConfigError(REJECTION)
-    _warn_once(app, MESSAGE)
 
 
 def warn_if_testing_web_ui(app: App) -> None:
@@ -58,17 +47,17 @@ def warn_if_testing_web_ui(app: App) -> None:
     run = RUNS.get(app)
     # The brokers in the settings take precedence over the directory that a test passes to `embedded`.
     if run is None or (run.options.address is not None and not is_same_queue(app.brokers, run.options.address)):
-        _warn_once(app, WEB_UI_MESSAGE)
+        _warn_once(app)
 
 
-def _warn_once(app: AppInterface, message: str) -> None:
-    if message in (shown := _WARNED.setdefault(app, set())):
+def _warn_once(app: AppInterface) -> None:
+    if app in _WARNED:
         return
-    shown.add(message)
+    _WARNED.add(app)
     try:
-        warnings.warn(message, RuntimeWarning, stacklevel=3)  # pytest would hide the log of a test that passes.
+        warnings.warn(WEB_UI_MESSAGE, RuntimeWarning, stacklevel=3)  # pytest would hide the log of a test that passes.
     except RuntimeWarning:  # The test may need a real broker, so `-W error` must not fail it.
-        get_submission_logger("tq.contrib.django").warning(message)
+        get_submission_logger("tq.contrib.django").warning(WEB_UI_MESSAGE)
 
 
 def _is_testing() -> bool:

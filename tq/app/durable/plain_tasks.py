@@ -1,0 +1,91 @@
+"""Keeps tq from replaying a function that is not durable, because its effects outside steps would repeat.
+
+A plain ``@app.task`` may call steps, but is stopped before a durable sleep or wait. If it has run a step, it pauses, so
+that nothing is compensated, and it continues once it is declared durable. Otherwise it fails.
+
+The broker tries a paused task again and again. Such a try calls a function that is not durable only if the code may
+have changed.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NoReturn
+
+from tq.limits import NAME_CHARS_MAX
+from tq.model import step_record
+from tq.model.divergence import Cause, Divergence
+from tq.verdicts import Fatal, Stopped
+from tq.worker.context import AttemptContext
+
+if TYPE_CHECKING:
+    from tq.worker.durable.step_log import StepLog
+
+PAUSES_MAX: Final = 10_000  # For each task type. A task beyond this number is replayed by each of its tries.
+_CAUSES_IN_CODE: Final = (Cause.BLOCKED, Cause.RESEMBLES, Cause.ERROR)  # The others can end without a deploy.
+_REASON: Final = "a plain task cannot sleep durably or wait, because a replay would repeat its effects outside steps"
+_REMEDY: Final = "Move those effects into steps, and declare the task with `@app.durable_task`"
+_DETAIL: Final = (
+    f"NotDurable: {_REASON}. {_REMEDY}. If you remove the wait instead, continue the task with the resolution `skip`"
+)
+
+
+class NotDurable(Fatal):
+    """A plain task that has run no step has reached a durable sleep or wait."""
+
+
+def check_may_wait(context: AttemptContext, action: str) -> None:
+    """Raise ``Stopped`` if the task may not wait. ``except Exception`` must not treat that as the wait's error."""
+    step_log = context.ensure_step_log()
+    if step_log.may_wait:
+        return
+    # A process that only submits tasks does not load the replay engine.
+    from tq.app.durable.early_submits import record_early_submissions
+    from tq.worker.durable.call_sites import current_site
+
+    site = current_site()
+    wait = action.removeprefix("call ").replace("`", "") + ("" if site is None else f" at {site}")
+    with step_log.writer.lock:
+        step_log.check_open()
+        record_early_submissions(context)  # The task must not submit them again when it is durable.
+        if step_log.is_in_prelude and not step_log.is_rerun:
+            step_log.refused_wait = wait
+            step_log.sequencer.stop()
+            raise Stopped
+        name = wait[:NAME_CHARS_MAX]
+        step_log.append(step_record.encode_note(b"", name), continues=False, is_refused_wait=True)
+        step_log.pause(Divergence(max(0, step_log.writer.next_unsent_number - 1), name, (), Cause.ERROR, 0, _DETAIL))
+    raise Stopped
+
+
+class PlainRuns:
+    """Starts and ends the runs of one function that is not durable. It remembers why this process has paused them."""
+
+    def __init__(self) -> None:
+        self._pauses: dict[bytes, tuple[int, Divergence]] = {}  # With the length of the history, by the task's ID.
+
+    def begin(self, step_log: StepLog) -> None:
+        """Raise ``Stopped`` if the task would only pause again, so that its function is not called."""
+        history = step_log.history
+        if not step_log.may_wait and history.refused_wait and history.refused_wait[0] not in history.skipped_rows:
+            _stay_paused(step_log, Divergence(*history.refused_wait, (), Cause.ERROR, 0, _DETAIL))
+        length, divergence = self._pauses.pop(step_log.context.id_bytes, (0, None))
+        if divergence is not None and step_log.was_paused and length == step_log.writer.next_number:
+            _stay_paused(step_log, divergence)
+
+    def end(self, step_log: StepLog) -> None:
+        """Raise ``NotDurable`` if a wait has been refused, even if the function has caught the interrupt."""
+        if step_log.refused_wait is not None:
+            raise NotDurable(
+                f"task {step_log.context.type} was stopped before `{step_log.refused_wait}`: {_REASON}. {_REMEDY}. "
+                "Then retry it."
+            )
+        divergence = step_log.divergence
+        is_lasting = divergence is not None and divergence.cause in _CAUSES_IN_CODE and not step_log.is_dry_run
+        if divergence is not None and is_lasting and len(self._pauses) < PAUSES_MAX:
+            self._pauses[step_log.context.id_bytes] = (step_log.writer.next_unsent_number, divergence)
+
+
+def _stay_paused(step_log: StepLog, divergence: Divergence) -> NoReturn:
+    with step_log.writer.lock:
+        step_log.divergence = divergence
+    raise Stopped
