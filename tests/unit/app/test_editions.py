@@ -9,9 +9,9 @@ import attrs
 import pytest
 import trio
 from pydantic import BaseModel, Field
+from tq.app.editions import EDITIONS, get_edition
 
 from tq import App, Debounce, Fatal, Finished, InvalidRequest, JsonCodec, Retry, TaskFailed, current, group, sleep, step
-from tq.app.editions import EDITIONS, get_edition
 from tq.testing import inline, memory_broker
 
 DAY = 86_400

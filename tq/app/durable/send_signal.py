@@ -48,7 +48,7 @@ def send(signal: SignalInterface, to: Receiver, value: Any, idempotency_key: str
     codec = signal.app.codec
     with nullcontext() if idempotency_key is None else sorting_random_sets():  # The brokers compare the bytes.
         value, (content_type, data) = call_coercing(guarded(codec).encode, value, signal.hint)
-    address = to.task.call(to.args, to.kwargs, None) if isinstance(to, TaskNode) else to
+    address = to.own_spec() if isinstance(to, TaskNode) else to
 
     def request(key: str | None) -> Effects[bytes]:
         try:

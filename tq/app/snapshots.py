@@ -1,0 +1,33 @@
+"""Copies the arguments of a call that is submitted later, because the caller may reuse and change its objects."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any, Final, TypeVar
+
+T = TypeVar("T")
+_IMMUTABLE: Final = frozenset({str, int, float, bool, bytes, type(None)})
+
+
+def snapshot(value: T) -> T:
+    """Return a deep copy of a value. An object that cannot be copied, such as one with a lock, is shared instead."""
+    try:
+        copied: T = _copy(value)
+    except RecursionError:  # The value contains itself, which its codec reports.
+        return value
+    return copied
+
+
+def _copy(value: Any) -> Any:
+    cls = value.__class__
+    if cls in _IMMUTABLE:
+        return value
+    # These cases are several times as fast as `deepcopy`.
+    if cls is list or cls is tuple:
+        return cls([item if item.__class__ in _IMMUTABLE else _copy(item) for item in value])
+    if cls is dict:
+        return {key: item if item.__class__ in _IMMUTABLE else _copy(item) for key, item in value.items()}
+    try:
+        return copy.deepcopy(value)
+    except (TypeError, copy.Error):
+        return value
