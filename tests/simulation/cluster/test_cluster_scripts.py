@@ -768,6 +768,7 @@ def test_lost_relayed_reply_gives_unknown_outcome():
     cluster.network.heal()
     with pytest.raises(BrokerUnavailable):
         script_client.answer(rid)
+    cluster.run(500)  # The leader reconnects. An earlier repetition would lose its reply too.
     assert [item[0] for item in script_client.submit(1).items] == [1]
     assert_replicas_equal(cluster)
 

@@ -256,6 +256,21 @@ async def test_broken_connection_is_not_peer_exit(pair: tuple[Peer, Peer]) -> No
     assert one.gone == two.gone == []
 
 
+async def test_receiver_learns_of_a_broken_inbound_connection(pair: tuple[Peer, Peer]) -> None:
+    one, two = pair
+    async with one.running(n2=two.port) as to_two, two.running(n1=one.port) as to_one:
+        await one.until(lambda: reaches(to_two, "n2"))
+        assert to_two.send("n2", CHANNEL_FORWARD, b"before")
+        await two.until(lambda: len(two.messages) == 1 and reaches(to_one, "n1"))
+        to_one.on_inbound_gap = lambda peer: two.messages.append((peer, CHANNEL_FORWARD, b"gap"))
+        to_two.reconnect_outbound()
+        await one.until(lambda: one.changes.count(("n2", True)) == 2)
+        assert to_two.send("n2", CHANNEL_FORWARD, b"after")
+        await two.until(lambda: two.messages[-1][2] == b"after")
+        assert two.messages[1] == ("n1", CHANNEL_FORWARD, b"gap")
+        assert two.changes == [("n1", True)]
+
+
 async def test_restarted_peer_is_reconnected(pair: tuple[Peer, Peer]) -> None:
     one, two = pair
     async with one.running(n2=two.port) as to_two:
