@@ -75,6 +75,7 @@ class Here:
             leadership=SimpleNamespace(membership=SimpleNamespace(join_requests=SimpleNamespace(entries=[]))),
             on_peer=lambda peer, reachable: self.changes.append((peer, reachable)),
             on_peer_message=lambda *message: self.broker.append(message),
+            on_peer_messages_lost=lambda _peer: None,
         )
         self.peers.attach(self.node, broker)
 
