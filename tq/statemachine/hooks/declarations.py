@@ -99,8 +99,6 @@ def _admit(ctx: ApplyContext, session: Session, declarations: list[HookDeclarati
     if ctx.state_format < replay_only.HIDDEN_HOOKS_FORMAT:
         return
     ctx.hooks.check_visible(declarations, ctx.scope_of(session))
-    if ctx.state_format < replay_only.DECLARATION_EVICTION_FORMAT:
-        return
     eviction.make_capacity(ctx, declarations, ctx.scope_of(session))
 
 
