@@ -69,7 +69,7 @@ def _failure_row(group: FailureGroup, current_bucket: int, request: m.Failures) 
     del row["members"], row["unique_hashes"], row["steps"], row["handled_steps"]
     buckets = range(current_bucket - TREND_BUCKETS + 1, current_bucket + 1)
     row["lately"] = [group.steps.get(bucket, 0) for bucket in buckets]
-    row["is_retry_unsafe"] |= group.held_keys > 0 and not request.handled
+    row["is_retry_unsafe"] = group.held_keys > 0 and not request.handled
     if not request.compensated:
         del row["compensated"]
     if not request.differing:

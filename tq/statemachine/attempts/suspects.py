@@ -53,17 +53,17 @@ class _LostRun(NamedTuple):
 # ---- Blame ----
 
 
-def may_spare(state_format: int, settings: Settings, task: Task) -> bool:
+def may_spare(settings: Settings, task: Task) -> bool:
     """Return whether a running task's neighbours determine if it survives the loss of its worker."""
-    if state_format < replay_only.SUSPECTS_FORMAT:
-        return False
     extra_crashes = task.crashes + 1 - settings.crashes_max
     return settings.crashes_max > 1 and 0 <= extra_crashes < EXTRA_CRASHES_MAX
 
 
 def find_spared(ctx: ApplyContext, tasks: Sequence[Task]) -> set[bytes]:
     """Return the IDs of a lost worker's tasks that get a turn instead of dying. Call this before counting the crash."""
-    candidates = {task.id for task in tasks if may_spare(ctx.state_format, ctx.settings, task)}
+    if ctx.state_format < replay_only.SUSPECTS_FORMAT:
+        return set()
+    candidates = {task.id for task in tasks if may_spare(ctx.settings, task)}
     if len(tasks) == 1 or not candidates:
         return set()
     culprit = _find_culprit(ctx, tasks)

@@ -75,10 +75,9 @@ class FailureGroup:
 
     ``first_ms`` and ``last_ms`` are the end times of attempts, and ``example`` is the latest task. ``steps`` counts the
     failures in each interval of STEP_MS. ``differing`` counts the tasks with another message than the latest one,
-    and ``other_message`` is one of their messages. ``is_retry_unsafe`` means that a bulk retry would repeat a
-    compensated child, because the log format is too old to skip it. ``held_keys`` counts the tasks that a retry would
-    make a second holder of their unique key. ``handled`` and ``handled_steps`` are the parts of ``dead`` and ``steps``
-    that need no operator.
+    and ``other_message`` is one of their messages. ``held_keys`` counts the tasks that a retry would make a second
+    holder of their unique key. ``handled`` and ``handled_steps`` are the parts of ``dead`` and ``steps`` that need no
+    operator.
     """
 
     queue: str
@@ -95,7 +94,6 @@ class FailureGroup:
     steps: dict[int, int] = attrs.field(factory=dict)
     differing: int = 0
     other_message: str = ""
-    is_retry_unsafe: bool = False
     held_keys: int = 0
     handled: int = 0
     handled_steps: dict[int, int] = attrs.field(factory=dict)
