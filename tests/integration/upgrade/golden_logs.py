@@ -74,6 +74,11 @@ def load(path: Path) -> list[GoldenLog]:
     return [GoldenLog(commit, Log(settings, entries), digests) for commit, settings, entries, digests in rows]
 
 
+def load_rule_logs(constant: str) -> list[GoldenLog]:
+    path = RULE_LOGS / f"{constant}.xz"
+    return load(path) if path.exists() else []
+
+
 def append(path: Path, logs: Sequence[GoldenLog]) -> None:
     rows = [[commit, *log, digests] for commit, log, digests in [*(load(path) if path.exists() else []), *logs]]
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -104,6 +109,10 @@ def replay_in_release(code: Path, logs: Sequence[Log]) -> list[list[bytes]]:
     assert process.returncode == 0, process.stderr.decode()
     lines = process.stdout.decode().splitlines()
     return [[bytes.fromhex(digest)[:DIGEST_BYTES] for digest in line.split()] for line in lines]
+
+
+def any_diverges(logs: Sequence[GoldenLog]) -> bool:
+    return any(find_divergence(log, digests) is not None for _commit, log, digests in logs)
 
 
 def find_divergence(log: Log, digests: Sequence[bytes], *, is_restarted: bool = False) -> int | None:
