@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.integration.upgrade.released import unpack
+from tests.integration.upgrade.released import PREVIOUS, unpack
 from tests.system.deploy.containers import ROOT, Podman, eventually, run
 
 MANUAL_RELEASE = "1df5c976"
@@ -46,11 +46,13 @@ def blocks(heading: str, page: str = "deployment") -> list[tuple[str, str]]:
 def machines(*names: str) -> Iterator[Machines]:
     """Start machines on which tq is not installed."""
     with tempfile.TemporaryDirectory(prefix="tq-machines-") as folder, Podman() as podman:
-        old_source, origin = Path(folder, "old"), Path(folder, "origin")
-        old_source.mkdir()
-        unpack(old_source, MANUAL_RELEASE, ".")
-        _create_repository(old_source, origin)
-        image = podman.build("localhost/tq-test-machine", IMAGE.format(base=podman.base_with_wheels(ROOT, old_source)))
+        old_source, previous_source, origin = Path(folder, "old"), Path(folder, "previous"), Path(folder, "origin")
+        for source, commit in ((old_source, MANUAL_RELEASE), (previous_source, PREVIOUS.commit)):
+            source.mkdir()
+            unpack(source, commit, ".")
+        _create_repository(old_source, previous_source, origin)
+        base = podman.base_with_wheels(ROOT, old_source, previous_source)
+        image = podman.build("localhost/tq-test-machine", IMAGE.format(base=base))
         podman("network", "create", NETWORK)
         started = Machines(podman, names)
         try:
@@ -69,14 +71,18 @@ def machines(*names: str) -> Iterator[Machines]:
             podman("network", "rm", "--force", "--time=0", NETWORK)
 
 
-def _create_repository(old_source: Path, origin: Path) -> None:
-    """Commit the old source and then the working tree, because deploy/install.sh installs only commits."""
+def _create_repository(old_source: Path, previous_source: Path, origin: Path) -> None:
+    """Commit two releases and then the working tree, because deploy/install.sh installs only commits."""
     script = f"""
         git init --quiet --bare "$GIT_DIR"
         cd "$1"; export GIT_WORK_TREE=.; git add {" ".join(SOURCE)}; {COMMIT}; git tag manual
-        cd "$2"; git add {" ".join(SOURCE)}; {COMMIT}
+        cd "$2"; git add {" ".join(SOURCE)}; {COMMIT}; git tag previous
+        cd "$3"; git add {" ".join(SOURCE)}; {COMMIT}
     """
-    run(["sh", "-ec", script, "sh", str(old_source), str(ROOT)], {**os.environ, "GIT_DIR": str(origin)})
+    run(
+        ["sh", "-ec", script, "sh", str(old_source), str(previous_source), str(ROOT)],
+        {**os.environ, "GIT_DIR": str(origin)},
+    )
 
 
 class Machines:

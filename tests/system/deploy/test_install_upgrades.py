@@ -13,6 +13,7 @@ from tq.version import VERSION
 pytestmark = [pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason())), pytest.mark.timeout(1_800)]
 
 OLD_VERSION = "0.12.0"
+PREVIOUS_VERSION = "0.14.0"
 UPGRADE = "deploy/install.sh upgrade broker1"
 # No index has this package, and its source is deleted.
 INSTALL_APPLICATION = """
@@ -65,8 +66,8 @@ def test_upgrade_and_downgrade_keep_data_packages_and_running_programs(node: Mac
     assert_runs(node, VERSION)
     environment = node.run("realpath /opt/tq").strip()
     node.run("systemd-run --unit=tq-other /opt/tq/bin/tq worker tq.samples")
-    node.run(f"{UPGRADE} manual")
-    assert_runs(node, OLD_VERSION)
+    node.run(f"{UPGRADE} previous")
+    assert_runs(node, PREVIOUS_VERSION)
     assert environment in node.run(f"cat /proc/{node.show('MainPID', 'tq-other')}/cmdline")
     assert VERSION in node.run(f"{environment}/bin/tq --version")
 
@@ -90,8 +91,9 @@ def test_killed_pip_leaves_the_old_version(node: Machines) -> None:
 
 
 def test_repeat_completes_an_upgrade_that_was_killed_after_the_switch(node: Machines) -> None:
+    old_broker = node.show("MainPID")
     node.interrupt(UPGRADE, "systemctl", "try-restart*")
-    assert_runs(node, OLD_VERSION)
+    assert (node.show("MainPID"), node.show("ActiveState")) == (old_broker, "active")
     node.run("systemctl restart 'tq-*'")
     assert_runs(node, VERSION)
     node.run(f"{UPGRADE}; test -L /opt/tq; systemctl restart 'tq-*'")

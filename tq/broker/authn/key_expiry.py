@@ -8,7 +8,6 @@ from tq import limits
 from tq.broker.authn.authentication import Authenticator
 from tq.broker.core.context import NodeContext
 from tq.broker.replica.replica import Replica
-from tq.model.legacy_text import EXPIRY_WARNING_PREFIX
 from tq.model.status import WarningLevel
 from tq.statemachine.access.keyring import ApiKey
 
@@ -76,11 +75,11 @@ class KeyExpiryMonitor:
         warnings: dict[str, WarningLevel] = dict.fromkeys(self.public_warnings(), "warning")
         if names := _format_names(self.expiring_keys()):
             advice = "Replace these API keys before then, or their clients will be rejected"
-            warnings[f"{EXPIRY_WARNING_PREFIX}{names}. {advice}"] = "warning"
+            warnings[f"keys in use expire within 14 days: {names}. {advice}"] = "warning"
         # A client with a rotated key file keeps its connection too, so this must neither fail a check nor alert.
         if names := _format_names(self._list_keys_with_old_secret_in_use()):
             advice = "Restart those clients with the new secret, unless their key file already has it"
-            warnings[f"{EXPIRY_WARNING_PREFIX}the previous secret of {names}. {advice}"] = "note"
+            warnings[f"keys in use expire within 14 days: the previous secret of {names}. {advice}"] = "note"
         return warnings
 
     def statistics(self) -> dict[str, int]:

@@ -23,7 +23,6 @@ from typing import Final
 import attrs
 
 from tq import limits
-from tq.model.legacy_text import NOT_TRIED
 from tq.model.status import PeerState
 from tq.raft.transport.handshake import Side
 from tq.raft.transport.peer_connection import Ident, PeerConnection, PeerValidator, Rejection
@@ -31,6 +30,8 @@ from tq.raft.transport.reconnect import ReconnectBackoff
 from tq.raft.transport.rejected_peers import RejectedPeers
 from tq.system import Clock, Random
 
+NOT_TRIED: Final = "not tried yet"
+"""The reason why a peer is unreachable before the first connection attempt has ended."""
 UNLISTED_PEERS_MAX: Final = 32
 """The limit on inbound connections from nodes that are not peers, such as new nodes. The oldest one is closed."""
 
