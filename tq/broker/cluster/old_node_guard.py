@@ -67,7 +67,7 @@ class OldNodeGuard:
         if not self._gate.is_in_use(OLDEST_LIVE):
             for peer in self._members():
                 if peer in self._gate.connected_ms:
-                    self._gate.supports(peer, OLDEST_LIVE)
+                    self._gate.supports(peer, OLDEST_LIVE)  # This queries a peer that has not reported.
 
     def may_send_to(self, peer: str) -> bool:
         """Return whether this node may forward requests and send queries for statistics to ``peer``."""
