@@ -2,7 +2,7 @@
 
 Data directories go to ``stored/``, with the state digest that the release computed. Backups go to ``backups/``. Never
 regenerate them. They are small and contain a task in each state, so they test a release's format even when its code is
-unavailable.
+unavailable. The workload uses the current client, so the release must be one that this client accepts.
 """
 
 from __future__ import annotations
@@ -38,18 +38,14 @@ store.close()
 def archive_release(release: released.Release) -> Path:
     with Sandbox("tq-stored-") as sandbox, tempfile.TemporaryDirectory() as folder:
         code = released.unpack(Path(folder), release.commit)
-        broker = sandbox.broker({"limits": {"disk_free_min_bytes": 0}, "http": {}}, name="n1")
+        broker = sandbox.broker({"limits": {"disk_free_min_bytes": 0}}, name="n1")
         broker.environ["PYTHONPATH"] = str(code)
-        if release.has_workflows:
-            broker.environ["TQ_HTTP__LISTEN"] = ""
         broker.start_ready()
         with Client(broker.address) as client:
             basic_workload.populate(client, "life")
-            if release.has_workflows:
-                workflow_workload.populate(client, "flows")
-                if release.has_steps:
-                    suspend_orders(sandbox, broker.address, code)
-                _archive_backup(release, broker, code)
+            workflow_workload.populate(client, "flows")
+            suspend_orders(sandbox, broker.address, code)
+            _archive_backup(release, broker, code)
         assert broker.stop() == 0, broker.tail()
         state = subprocess.run(
             [sys.executable, "-P", "-c", PRINT_STATE, str(broker.data), str(code)],
@@ -58,10 +54,14 @@ def archive_release(release: released.Release) -> Path:
             check=True,
         )
         (broker.data / STATE).write_bytes(state.stdout)
-        FOLDER.mkdir(exist_ok=True)
-        path = FOLDER / f"{release.commit}.tar.xz"
-        with tarfile.open(path, "w:xz") as archive:
-            archive.add(broker.data, "data", filter=_clear_owner)
+        return write_archive(broker.data, FOLDER / f"{release.commit}.tar.xz")
+
+
+def write_archive(data: Path, path: Path) -> Path:
+    """Archive a data directory. Raises FileExistsError instead of replacing an archive."""
+    path.parent.mkdir(exist_ok=True)
+    with tarfile.open(path, "x:xz") as archive:
+        archive.add(data, "data", filter=_clear_owner)
     return path
 
 
@@ -72,7 +72,7 @@ def _archive_backup(release: released.Release, broker: Broker, code: Path) -> No
         capture_output=True,
         check=True,
     )
-    with lzma.open(BACKUPS / f"{release.commit}.xz", "wb") as stream:
+    with lzma.open(BACKUPS / f"{release.commit}.xz", "xb") as stream:
         stream.write(process.stdout)
 
 
@@ -83,4 +83,4 @@ def _clear_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 
 if __name__ == "__main__":
-    print(archive_release(next(release for release in released.RELEASES if release.commit == sys.argv[1])))
+    print(archive_release(released.find(sys.argv[1])))
