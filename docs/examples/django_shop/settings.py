@@ -42,7 +42,7 @@ DATABASES = {
 TASKS = {
     "default": {
         "BACKEND": "tq.contrib.django.TqBackend",
-        "OPTIONS": {"edition": 2027, "unreachable_timeout": 3, "timeout": 5},
+        "OPTIONS": {"unreachable_timeout": 3, "timeout": 5},
     }
 }
 TQ_OUTBOX = "default"  # Tasks commit together with the orders, even while no broker is running.

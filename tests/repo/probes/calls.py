@@ -16,7 +16,7 @@ from tq.cli.main import main
 
 PACKAGE = str(Path(tq.__file__).parent) + os.sep
 
-app = tq.App(edition=2027)
+app = tq.App()
 
 
 @app.task(name="warm_up")

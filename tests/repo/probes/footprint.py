@@ -66,7 +66,7 @@ ORIGINAL = snapshot_process()
 
 import tq  # noqa: E402  # The snapshot must come first.
 
-app = tq.App(edition=2027)
+app = tq.App()
 
 
 @tq.step

@@ -9,7 +9,7 @@ import openai
 from documents.vectors import save_vectors
 from tq import App, Fatal, Priority, RemoteError, Snooze, TaskHandle, group, step
 
-app = App(edition=2027)
+app = App()
 llm = openai.OpenAI(max_retries=0)  # allows 600 requests and 200,000 tokens per minute
 
 requests = app.limit("llm.requests", rate="570/m")  # 95% of the provider's limits

@@ -7,7 +7,7 @@ import asyncio
 from durable_tasks.fakes import MODEL, Call, Reply
 from tq import App, step
 
-app = App(edition=2027)
+app = App()
 DAY = 24 * 3600
 
 allowed = app.promise("allowed", bool, queue="support", expires_in=2 * DAY)

@@ -7,7 +7,7 @@ from datetime import UTC, date, datetime
 from durable_tasks.fakes import WAREHOUSE
 from tq import App, current, group, step
 
-app = App(edition=2027)
+app = App()
 
 
 @app.task(name="durable_tasks.nightly.drop")

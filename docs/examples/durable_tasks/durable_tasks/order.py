@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from durable_tasks.fakes import BANK, SHOP
 from tq import App, Fatal, Retry, WaitTimeout, current, sleep, step
 
-app = App(edition=2027)
+app = App()
 DAY = 24 * 3600
 
 

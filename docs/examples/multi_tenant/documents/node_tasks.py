@@ -2,7 +2,7 @@
 
 from tq import App
 
-node = App(edition=2027)
+node = App()
 
 
 @node.task(name="count_words", queue="documents.node")

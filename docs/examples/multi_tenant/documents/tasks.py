@@ -6,7 +6,7 @@ from documents import callbacks, database, ocr
 from documents.node_tasks import count_words
 from tq import App, Finished, current, step
 
-app = App(edition=2027)
+app = App()
 WEEK = 7 * 24 * 3600
 APPROVAL_ABOVE_WORDS = 10
 

@@ -19,7 +19,7 @@ from tq.testing import MemoryBroker, memory_broker
 
 LONG = "word " * 20
 DAY = 24 * 3600
-fake_node = App(edition=2027)
+fake_node = App()
 
 
 @fake_node.task(name="count_words", queue="documents.node")

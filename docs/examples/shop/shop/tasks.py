@@ -20,7 +20,6 @@ MAIL_RETRY = Retry(max_attempts=15)  # The default five attempts would not outla
 
 log = logging.getLogger(__name__)
 app = App(
-    edition=2027,
     # These timeouts outlast a leader election, and keep an outage from freezing the site.
     unreachable_timeout=3,
     timeout=5,
