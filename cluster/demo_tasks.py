@@ -9,7 +9,7 @@ import attrs
 
 from tq import App, Priority, Retry, current
 
-app = App(edition=2027)
+app = App()
 
 
 @attrs.frozen

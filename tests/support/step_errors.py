@@ -17,9 +17,7 @@ class Caught(NamedTuple):
     history: bytes
 
 
-def catch_around_step(
-    error: Exception, codec: Codec | None = None, then: Callable[[Any], object] = str, *, is_durable: bool = True
-) -> Caught:
+def catch_around_step(error: Exception, codec: Codec | None = None, then: Callable[[Any], object] = str) -> Caught:
     """Raise the error in a step. The task catches it, and calls ``then`` with it."""
     app, copies = App(codec=codec), []
 
@@ -27,7 +25,7 @@ def catch_around_step(
     def fail() -> None:
         raise error
 
-    @(app.durable_task if is_durable else app.task)(retry=Retry(max_attempts=1))
+    @app.durable_task(retry=Retry(max_attempts=1))
     def handle_error() -> None:
         try:
             fail()

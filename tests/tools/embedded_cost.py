@@ -19,7 +19,7 @@ def main() -> None:
     from tq import App
 
     with tempfile.TemporaryDirectory() as directory:
-        app = App(f"embedded:{directory}", edition=2027)
+        app = App(f"embedded:{directory}")
 
         @app.task(name="nothing")
         def nothing() -> None:

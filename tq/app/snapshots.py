@@ -29,5 +29,11 @@ def _copy(value: Any) -> Any:
         return {key: item if item.__class__ in _IMMUTABLE else _copy(item) for key, item in value.items()}
     try:
         return copy.deepcopy(value)
-    except (TypeError, copy.Error):
-        return value
+    except Exception:  # noqa: BLE001  # A class can refuse in any way, as a dict with attribute access does.
+        return _copy_items(value) if isinstance(value, dict) else value
+
+
+def _copy_items(mapping: dict[Any, Any]) -> dict[Any, Any]:
+    copied = dict.__new__(mapping.__class__)  # Its own methods may refuse changes.
+    dict.update(copied, _copy(dict(mapping)))
+    return copied

@@ -62,7 +62,7 @@ def pause_at_trio_errors(other: Callable[..., bool] | None) -> Callable[..., boo
 
 def _is_raised_by_trio(error: BaseException) -> bool:
     modules = [frame.f_globals.get("__name__") for frame, _line in walk_tb(error.__traceback__)]
-    return type(error) is RuntimeError and bool(modules) and str(modules[-1]).startswith("trio.")
+    return type(error) in (RuntimeError, AttributeError) and bool(modules) and str(modules[-1]).startswith("trio.")
 
 
 # ---- Imports -----------------------------------------------------------------------------------------
@@ -128,7 +128,9 @@ def _find_functions(value: object) -> Iterator[FunctionType]:
     for _ in range(_DECORATORS_MAX):
         if type(value) is FunctionType:
             yield value
-        if (value := inspect.getattr_static(value, "__wrapped__", None)) is None:
+        if type(value) in (staticmethod, classmethod):
+            value = value.__func__  # type: ignore[attr-defined]
+        elif (value := inspect.getattr_static(value, "__wrapped__", None)) is None:
             return
 
 

@@ -50,7 +50,7 @@ from django.db import models
 from rest_framework import serializers
 
 from tests.support.step_errors import catch_around_step
-from tq import App, JsonCodec, Retry, step
+from tq import App, Retry, step
 from tq.testing import inline
 
 settings.configure()
@@ -266,7 +266,7 @@ class HeroPatch(sqlmodel.SQLModel):
 
 
 def test_partial_update_keeps_its_generated_id_and_unset_fields() -> None:
-    app, sent = App(codec=JsonCodec(store_defaults=True)), HeroPatch(name="a")
+    app, sent = App(), HeroPatch(name="a")
 
     @app.task
     def echo(patch: HeroPatch) -> HeroPatch:

@@ -76,16 +76,16 @@ class Site:
         return json.loads(task.result)
 
 
-@pytest.fixture(scope="module", params=[(2026, 2), (2027, 2), (2027, 1)], ids=lambda pair: "{}-{}".format(*pair))
+@pytest.fixture(scope="module", params=[2, 1])
 def site(request: pytest.FixtureRequest) -> Iterator[Site]:
-    edition, workers = request.param
+    workers = request.param
     with postgresql() as server, Sandbox("tq-test-") as sandbox:
         (recipe,) = (text for _, text in blocks(ROOT / "docs/reference/django.md") if text.startswith("# tenancy.py"))
         (sandbox.folder / "tenancy.py").write_text(recipe)
         broker = sandbox.broker()
         broker.start_ready()
         environ = {"TQ_BROKERS": broker.address, "DJANGO_SETTINGS_MODULE": f"{SITE}.settings"}
-        environ |= {"SOCKET_DIRECTORY": server.folder, "EDITION": str(edition)}
+        environ |= {"SOCKET_DIRECTORY": server.folder}
         with Client(broker.address) as client:
             yield Site(sandbox, client, environ, workers)
 

@@ -25,7 +25,7 @@ TIMEOUT_MARGIN_S = 3
 class Scenario:
     def __init__(self, seed: int, simulation: Cluster) -> None:
         self.chance, self.simulation = random.Random(seed), simulation
-        self.app = App()
+        self.app = App(runtime="trio")
         self.slots = self.chance.choice([2, 4, 8])
         self.workers: list = []
         self.restarts: dict = {}  # The time at which each stopped worker is replaced

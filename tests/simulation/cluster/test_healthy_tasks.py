@@ -18,7 +18,7 @@ def test_healthy_tasks_with_timeouts_survive_outages():
 
 
 def test_suspect_that_waits_for_another_suspect_does_not_deadlock():
-    app = App()
+    app = App(runtime="trio")
 
     @app.task(name="child")
     async def child() -> int:

@@ -18,6 +18,7 @@ from tests.simulation.combination.program import name_slots
 from tests.simulation.combination.rules import Excluded, Pauses, Shared, find_allowances
 from tests.simulation.combination.stages import Stages
 from tests.simulation.combination.triggers import Selection, Triggers, each_point
+from tests.support.unchecked_histories import beginning_unchecked_histories
 
 
 @dataclass(frozen=True)
@@ -93,6 +94,8 @@ class Checker:
         self.run_count += 1
         setup, triggers = compose(case.circumstances), self._triggers
         with self._stages.open(case.circumstances, setup, triggers) as stage, ExitStack() as cleanup:
+            if not setup.is_checked:
+                cleanup.enter_context(beginning_unchecked_histories())
             driver = Driver(stage, setup, self._stages.directory, triggers, cleanup)
             driver.run(list(case.operations))
         return driver.journal

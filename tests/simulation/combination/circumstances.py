@@ -37,8 +37,8 @@ CIRCUMSTANCES: dict[str, dict] = {
     "child-process": on("def", broker="real", host="worker"),
     "embedded:thread": on("def", broker="real", host="blocking"),
     "embedded:host-loop": on("asyncio", broker="real", host="uvloop"),
-    "plain-task": {"decorator": "task", "edition": 2026},
-    "first-edition": {"edition": 2026},
+    "plain-task": {"decorator": "task", "is_checked": True},
+    "unchecked-history": simulated(decorator="task", is_checked=False),
     "no-first-step": {"has_first_step": False},
     "slow-children": simulated(has_slow_children=True),
     "branches:threads": on("def", branches=concurrency.threads),
@@ -93,7 +93,7 @@ CIRCUMSTANCES: dict[str, dict] = {
     "hook": {"has_hook": True},
     "stored-log": {"stores_log": True},
     "second-app": simulated(has_second_app=True),
-    "wait-for-cleanup": {"decorator": "durable_task", "waits_for_cleanup": True, "edition": 2026},
+    "no-cleanup": {"decorator": "durable_task", "waits_for_cleanup": False},
 }
 
 

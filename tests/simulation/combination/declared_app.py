@@ -32,13 +32,9 @@ def declared_options(app, name, form):
 def bill(tenant: str) -> None: ...
 
 
-def __getattr__(mode):
-    if mode not in ("published", "unpublished"):
-        raise AttributeError(mode)
-    app = App(publish_options=True) if mode == "published" else App()
-    for entry in ENTRY_POINTS:
-        for form in FORMS:
-            name = f"{mode}.{entry}.{form}"
-            executor = "process" if (mode, entry) == ("published", "http") else None
-            app.task(name=name, executor=executor, **declared_options(app, name, form))(bill)
-    return app
+app = App()
+for entry in ENTRY_POINTS:
+    for form in FORMS:
+        name = f"{entry}.{form}"
+        executor = "process" if entry == "http" else None
+        app.task(name=name, executor=executor, **declared_options(app, name, form))(bill)

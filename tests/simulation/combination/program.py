@@ -40,10 +40,11 @@ class Program:
         app_codec, task_codec, child_codec = (
             codec and codec(triggers) for codec in (setup.app_codec, setup.task_codec, setup.child_codec)
         )
-        self.app = App(edition=setup.edition, codec=app_codec)
+        self.app = App(codec=app_codec, runtime="asyncio")
+        self.app._plain_tasks_may_wait = True  # As hooks, compensations and Django's tasks may.
         self.apps = [self.app]
         if setup.has_second_app:
-            self.apps.append(App(edition=setup.edition, codec=OfSecondApp(triggers)))
+            self.apps.append(App(codec=OfSecondApp(triggers), runtime="asyncio"))
         self.library = build_library(self.apps[-1], setup, release, self.journal, child_codec)
         self.deployed = self.app.signal("deployed")
         self._begin = as_step(begin, setup)
@@ -72,7 +73,7 @@ class Program:
         options |= {"codec": codec} if codec else {}
         options |= {"executor": "process"} if (setup.broker, setup.host) == ("real", "worker") else {}
         options |= {} if setup.runtime == "def" else {"runtime": setup.runtime}
-        options |= {"wait_for_cleanup": True} if setup.waits_for_cleanup else {}
+        options |= {} if setup.waits_for_cleanup else {"wait_for_cleanup": False}
         options |= {"pause_on": NameError} if setup.bug else {}
         options |= {"store_log": True} if setup.stores_log else {}
         return getattr(self.app, setup.decorator)(**options)(in_thread if setup.runtime == "def" else on_loop)

@@ -35,10 +35,10 @@ class Setup:
 
     broker: Literal["simulated", "real"] = "simulated"
     host: Literal["worker", "blocking", "asyncio", "uvloop"] = "worker"  # What runs a real broker's tasks.
-    edition: int = 2027
     runtime: Literal["def", "trio", "asyncio"] = "def"
     decorator: Literal["durable_task", "task"] = "durable_task"
-    waits_for_cleanup: bool = False
+    is_checked: bool = True
+    waits_for_cleanup: bool = True
     has_first_step: bool = True
     has_slow_children: bool = False
     around: Callable | None = None

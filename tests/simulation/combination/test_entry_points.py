@@ -67,12 +67,12 @@ def send(tenant): ...
 class Submitter:
     """Submits only a type and its argument, with one method for each entry point."""
 
-    def __init__(self, sandbox, mode):
+    def __init__(self, sandbox):
         self.http_address, self.grpc_address = (f"127.0.0.1:{port}" for port in find_free_ports(2))
         settings = {"http": {"listen": self.http_address}, "grpc": {"listen": self.grpc_address}}
-        self.broker = sandbox.broker(settings, name=mode)
+        self.broker = sandbox.broker(settings, name="entry-points")
         self.connection = Client(self.broker.address)
-        self.declared, self.database = getattr(declared_app, mode), sandbox.folder / f"{mode}.db"
+        self.declared, self.database = declared_app.app, sandbox.folder / "entry-points.db"
 
     def app(self, name):
         with self.declared.use(self.connection):
@@ -124,22 +124,16 @@ class Submitter:
         return json.dumps({"tenant": name}).encode()
 
 
-@pytest.fixture(scope="module", params=["published", "unpublished"])
-def mode(request):
-    return request.param
-
-
 @pytest.fixture(scope="module")
-def outcomes(shared_sandbox, mode):
+def outcomes(shared_sandbox):
     """The missing options of each entry point and form, and those about which the worker has warned."""
-    submitter = Submitter(shared_sandbox, mode)
+    submitter = Submitter(shared_sandbox)
     broker, names = (
         submitter.broker,
-        {(entry, form): f"{mode}.{entry}.{form}" for entry in (*ENTRY_POINTS, "django") for form in FORMS},
+        {(entry, form): f"{entry}.{form}" for entry in (*ENTRY_POINTS, "django") for form in FORMS},
     )
-    queues = "other,billing" if mode == "published" else "default,billing"
-    arguments = [f"{declared_app.__name__}:{mode}", "--queues", queues, "--log-format", "json", "--concurrency", "1"]
-    worker = shared_sandbox.worker(broker, *arguments, name=f"{mode}-worker", path=[ROOT])
+    arguments = [declared_app.__name__, "--queues", "other,billing", "--log-format", "json", "--concurrency", "1"]
+    worker = shared_sandbox.worker(broker, *arguments, name="entry-points-worker", path=[ROOT])
     broker.start_ready()
     worker.start()
     with submitter.connection as client:
@@ -163,15 +157,13 @@ def outcomes(shared_sandbox, mode):
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("entry", ENTRY_POINTS)
-def test_each_option_applies_or_is_warned_about(outcomes, mode, entry, form):
+def test_each_option_applies_or_is_warned_about(outcomes, entry, form):
     missing, warned = outcomes[entry, form]
     assert warned == missing
     if entry == "app":
         assert missing == set()
-    elif mode == "published":
-        assert missing == NEVER_PUBLISHED | (NEEDED_BEFORE_A_CLAIM if form == "computed" else set())
     else:
-        assert missing == OPTIONS - {"limits"}
+        assert missing == NEVER_PUBLISHED | (NEEDED_BEFORE_A_CLAIM if form == "computed" else set())
 
 
 @pytest.mark.parametrize("form", FORMS)

@@ -44,7 +44,7 @@ def test_operations_behave_as_in_their_plain_runs(checker, circumstance, share):
 
 
 def test_task_that_records_its_children_for_a_cleanup_survives_a_crash_at_every_write(checker):
-    case = Case(("await:child", "await:chain", "first:child"), ("crash", "wait-for-cleanup"))
+    case = Case(("await:child", "await:chain", "first:child"), ("crash",))
     assert list(checker.check(case, one_run)) == []
 
 

@@ -146,7 +146,7 @@ def test_prune_spares_other_apps(broker, monkeypatch, other, is_kept, is_deploye
 
 
 def build_branch(timeout=10, queue="a", states=None, cron="@yearly", rate="1/s"):
-    app = App(publish_options=True)
+    app = App()
     app.limit("plan", rate=rate)
     app.task(name="charge", queue=queue, timeout=timeout)(lambda: None)
     app.cron(cron, name="nightly")(watched := app.task(name="mail", queue="a")(lambda: None))

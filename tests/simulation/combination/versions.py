@@ -31,7 +31,6 @@ class Version:
     is_durable: bool = True
     codec: Any = None
     options: dict[str, Any] = field(default_factory=dict)
-    app_options: dict[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -61,7 +60,7 @@ class Zipped:
 
 def build(version: Version, hooked: Counter[str]) -> Any:
     """Return the task of a new app with these declarations. Its hook counts its calls by task ID."""
-    app = App(codec=version.codec, **version.app_options)
+    app = App(codec=version.codec)
 
     def limits(text: str) -> list[Any]:
         listed = []
@@ -112,7 +111,7 @@ RENAMED = "quota.2/tenant slots.2/tenant rate.e rate.f rate.g rate.h"
 USED_UP = Version("quota", values={"quota": {"quota": "1/30d"}})
 HOOKED = Version(hook="notify")
 PLAIN, BATCHED = Version(is_durable=False), Version("rate", batch=4)
-PUBLISHED = Version(app_options={"publish_options": True}, options={"queue": "a", "timeout": 600})
+PUBLISHED = Version(options={"queue": "a", "timeout": 600})
 
 CHANGES = {
     "add a limit": change(Version(), limits="quota/tenant slots"),
@@ -150,7 +149,6 @@ CHANGES = {
     "remove a codec": change(Version(codec=Zipped(compresses=False)), codec=None),
     "add options": change(Version(), options={"retry": Retry(max_attempts=1), "order_key": "k", "priority": 9}),
     "move a task": change(Version(options={"queue": "a"}), options={"queue": "b"}, moves_queue=True),
-    "publish the options": change(replace(PUBLISHED, app_options={}), app_options=PUBLISHED.app_options),
     "change a published option": change(PUBLISHED, options={"queue": "a", "timeout": 900}),
     "remove a published option": change(PUBLISHED, options={"queue": "a"}),
     "move a published task": change(PUBLISHED, options={"queue": "b"}, moves_queue=True),

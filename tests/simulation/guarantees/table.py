@@ -39,7 +39,7 @@ def play(seed: int) -> int:
 
 def check_row(name: str, event_name: str, choices: list[dict[str, Any]], seed: int = 0) -> int:
     """Return the number of cases that tq has accepted. Raise an ``ExceptionGroup`` if any breaks the guarantee."""
-    guarantee, event, app = GUARANTEES[name], EVENTS[event_name], App(edition=2027)
+    guarantee, event, app = GUARANTEES[name], EVENTS[event_name], App()
     combinations = [Options(**choice | guarantee.options) for choice in choices]
     # Both are values of the option `unique`.
     combinations = [options for options in combinations if not (options.uses("unique") and options.uses("debounce"))]

@@ -60,10 +60,7 @@ def key_of(path: str) -> str:
 
 class Hosting:
     def __init__(self, seed: int, now: Callable[[], float], *, wait_for_cleanup: bool) -> None:
-        # Every third seed keeps the defaults of an app without an edition, and names the option instead.
-        has_edition = seed % 3 != 1
-        self.app = app = App(edition=2027) if has_edition else App(runtime="asyncio")
-        option = {} if has_edition and wait_for_cleanup else {"wait_for_cleanup": wait_for_cleanup}
+        self.app = app = App()
         self.provider = provider = Provider(seed, now)
         self._seed = seed
         self.bug: str | None = None  # One of ``BUGS`` while a bad deploy lasts.
@@ -99,7 +96,7 @@ class Hosting:
             await asyncio.sleep(1)
             provider.apply_now("configure", path)
 
-        @app.durable_task(name="saga", retry=retry, pause_on=NameError, **option, **tagged)
+        @app.durable_task(name="saga", retry=retry, pause_on=NameError, wait_for_cleanup=wait_for_cleanup, **tagged)
         async def saga(path: str):
             return await self._provision(path)
 

@@ -68,7 +68,6 @@ class Case:
     workflow: Chain
     actions: tuple[Action, ...] = ()
     interruption: Interruption | None = None
-    edition: int = 2027
     tasks_per_request: int | None = None
     queue_length_max: int | None = None
     parent_attempts: int = 3
@@ -135,7 +134,6 @@ class _Generator:
             workflow,
             actions=tuple(self._actions(verbs)),
             interruption=self._sometimes(0.3, self._interruption()),
-            edition=self._random.choice([2026, 2027]),
             tasks_per_request=self._sometimes(0.4, self._random.randint(2, 4)),
             queue_length_max=self._sometimes(0.15, self._random.randint(1, 5)),
             parent_attempts=self._random.choice([1, 3, 3]),

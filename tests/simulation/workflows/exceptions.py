@@ -12,17 +12,14 @@ DELIVERY_S = 0.05
 def precedes_the_cancellation(history: History, call: Call) -> bool:
     """A cancellation cannot recall an assignment that is on its way to the worker.
 
-    It is also not applied to the children of an awaiting task while that task is ``cancelling``. Without
-    ``wait_for_cleanup``, which edition 2027 sets, it reaches only the children that the task's last attempt has
-    reported. A parent that has completed is not cancelled, so a part that it submitted twice can outlast it.
+    It is also not applied to the children of an awaiting task while that task is ``cancelling``. A parent that
+    has completed is not cancelled, so a part that it submitted twice can outlast it.
     """
     assert history.cancelled_s is not None
     has_completed = any(parent.name in history.completed_at_cancellation for parent in history.parents_of(call))
     if has_completed and may_be_submitted_twice(history, call):
         return True
     waiters = {parent.name for parent in history.parents_of(call) if parent.way == "awaits"}
-    if history.case.edition < 2027 and not waiters.isdisjoint(history.unreported):
-        return True
     return history.now() <= history.cancelled_s + DELIVERY_S or not waiters.isdisjoint(history.list_stopping())
 
 
@@ -89,7 +86,7 @@ def may_be_submitted_twice(history: History, call: Call) -> bool:
     for parent in history.parents_of(call):
         if parent.way == "returns" and parent.name in history.interrupted:
             has_failed = any(part.name in history.ever_failed for part in calls_in(parent.body))
-            if history.case.edition < 2027 or history.was_ever_cancelled or has_failed:
+            if history.was_ever_cancelled or has_failed:
                 return True
     return False
 

@@ -45,7 +45,7 @@ class Program:
         self._failures = Counter[str]()
         self._is_rival_running = False
         self.is_queue_limited = False
-        self.app = app = App(edition=case.edition)
+        self.app = app = App(runtime="asyncio")
         retry = Retry(max_attempts=case.parent_attempts, backoff_base=2)
         parent_options = {"queue": PARENTS, "retry": retry}
 

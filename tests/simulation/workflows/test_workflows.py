@@ -88,6 +88,6 @@ def test_oracle_detects_a_missing_rule_after_a_cancellation(monkeypatch, rule, c
 
 def test_shrinking_keeps_only_the_cause(monkeypatch):
     monkeypatch.setattr(WorkflowHandle, "retry", lambda self: None)
-    case = Case(chord(failures=1), (Action("crash the parents' worker"),), edition=2026)
+    case = Case(chord(failures=1), (Action("crash the parents' worker"),))
     minimal, _report = shrink(case, play(case))
     assert minimal == Case(Chain((Step(Call("a", failures=1)),)))

@@ -15,7 +15,7 @@ PROGRAM = """
 import threading, time
 from tq import App, current
 
-app = App(edition=2027)
+app = App()
 
 @app.task
 def measure(page: str) -> int:

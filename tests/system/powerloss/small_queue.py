@@ -31,7 +31,7 @@ from tq.worker.core import UPDATE_RETRY_EVENT
 QUEUE = Path("disk/queue")
 FILLER = Path("disk/filler")
 
-app = App(edition=2027, timeout=WAIT_S)
+app = App(timeout=WAIT_S)
 
 
 @step

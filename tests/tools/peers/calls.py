@@ -62,7 +62,7 @@ def measure(node_count: int, *, has_worker: bool) -> tuple[float, float, float, 
         workers = [sandbox.process("worker", argv, environ=environ)] if has_worker else []
         for worker in workers:
             worker.start()
-        app = App(brokers=leader.address, edition=2027)
+        app = App(brokers=leader.address)
         task = app.task(name="tests.tools.peers.on_tq.ran")(mark.run_task)
 
         def operate() -> None:

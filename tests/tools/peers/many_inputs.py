@@ -29,7 +29,7 @@ def label(text: str) -> str:
 PROGRAMS = {
     "tq": """
 from tq import App
-app = App(edition=2027)
+app = App()
 label = app.task(label)
 with app.embedded("queue", concurrency=threads):
     label.map(texts, store="labels.db")

@@ -3,7 +3,7 @@ from __future__ import annotations
 from tests.tools.peers import mark
 from tq import App
 
-app = App(edition=2027)
+app = App()
 
 
 @app.task

@@ -17,7 +17,7 @@ TQ, CELERY = "tq, including one submission", "Celery, without a submission"
 PROGRAMS = {
     TQ: """
 from tq import App
-app = App(edition=2027)
+app = App()
 @app.task(name="double")
 def double(number: int) -> int: ...
 double.submit(1)

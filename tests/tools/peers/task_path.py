@@ -32,7 +32,7 @@ HEADINGS = ("One task on one node", "Calls", "Functions", "Files", "Bytecode ins
 
 Trace = list[Call]
 
-app = App(edition=2027)
+app = App()
 
 
 @app.task(name="add")
@@ -76,7 +76,7 @@ def record() -> dict[str, list[Trace]]:
             process.start()
             broker.wait_ready(TIMEOUT_S)
         recorder = traced.Recorder()
-        client_app = App(brokers=broker.address, edition=2027)
+        client_app = App(brokers=broker.address)
         task = client_app.task(name="add")(add.function)
         with recorder.installed(), client_app.client, open(os.open(pipe_path, os.O_RDWR)) as pipe:
             task.submit(1, 2).result(timeout=TIMEOUT_S)

@@ -8,7 +8,7 @@ from tq import App, Finished
 
 RELEASE = os.environ["SOAK_RELEASE"]
 
-app = App(edition=2027)
+app = App()
 limit = app.limit(RELEASE, rate="100/s")
 
 

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 from tq import App, Fatal, Finished, Retry, Workflow, current, first, group, sleep, step
 
-app = App(edition=2027)
+app = App()
 requests = app.limit("requests", rate="1000/s")
 tenants = app.limit("tenants", concurrency=2)
 approval = app.promise("approval", bool)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tq import App, Finished
 
-app = App(edition=2027)
+app = App()
 LIMITS = [app.limit(f"limit{number}", rate="100/s") for number in range(10)]
 
 

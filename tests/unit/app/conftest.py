@@ -13,7 +13,7 @@ from tq import App
 
 @pytest.fixture
 def app() -> Iterator[App]:
-    with broker() as fake, App(fake.address) as app:
+    with broker() as fake, App(fake.address, runtime="trio") as app:
         yield app
 
 

@@ -19,6 +19,6 @@ EDITS = {
 }
 
 
-def declare(options, **app_options):
-    app = App(**app_options or {"edition": 2027})
+def declare(options):
+    app = App()
     return app, app.task(name="charge", **options)(lambda order: order)

@@ -18,8 +18,8 @@ STOP_S_MAX = 15
 class Shop:
     """``work`` takes WORK_S seconds, needs ``stop_s`` seconds to stop, and fails while its name is in ``broken``."""
 
-    def __init__(self, edition=2027):
-        self.app, self.broken = App(edition=edition), set()
+    def __init__(self):
+        self.app, self.broken = App(runtime="asyncio"), set()
         self.started_s, self.stopped_s = {}, {}
         self._is_closing = False
 

@@ -8,12 +8,13 @@ from typing import Any, Literal
 
 import trio
 
+from tests.support.unchecked_histories import beginning_unchecked_histories
 from tq.app.definition import Definition
 from tq.app.invoke import make_handler
 from tq.app.serialization.codecs import JsonCodec
 from tq.errors import StaleFence
 from tq.model.enums import COMPLETE, WAIT
-from tq.model.step_record import StepRecord, decode
+from tq.model.step_record import Kind, StepRecord, decode
 from tq.protocol.outcomes import AttemptOutcome
 from tq.worker.context import Context
 from tq.worker.durable.writer import Row, WriteCallback
@@ -37,6 +38,7 @@ class DurableTaskRig:
 
     def __init__(self, function: Callable[..., Any], *args: Any, loop: Loop = "trio") -> None:
         self.definition = Definition("t", getattr(function, "function", function), JsonCodec())
+        self.definition.is_durable = True
         self.payload = self.definition.encode_call(args, {})[1]
         self.loop = loop
         self.rows: list[list[Any]] = []
@@ -48,7 +50,8 @@ class DurableTaskRig:
 
     @property
     def steps(self) -> list[StepRecord]:
-        return [decode(row) for _, row in self.rows]
+        """The records, except for the START row."""
+        return [record for _, row in self.rows if (record := decode(row)).kind is not Kind.START]
 
     supports_steps = True
     supports_values = True
@@ -116,3 +119,12 @@ class DurableTaskRig:
         outcome, body = self.run()
         assert outcome == COMPLETE, body
         return self.definition.decode_result(body[1], body[0])
+
+
+class UncheckedRig(DurableTaskRig):
+    """Runs a plain task with an unchecked history."""
+
+    @beginning_unchecked_histories()
+    def run(self) -> AttemptOutcome:
+        self.definition.is_durable = False
+        return super().run()

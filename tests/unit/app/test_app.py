@@ -182,7 +182,7 @@ def test_executor_is_chosen_from_the_options(app: App) -> None:
 
     app.task(name="thread")(one)
     app.task(name="process", executor="process")(one)
-    app.task(name="trio")(fetch)
+    app.task(name="trio", runtime="trio")(fetch)
     app.task(name="asyncio", runtime="asyncio")(fetch)
     assert {handler.type: handler.executor for handler in app.handlers} == {
         "thread": "thread",

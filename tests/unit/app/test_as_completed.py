@@ -25,7 +25,7 @@ from tq import (
 )
 from tq.testing import MemoryBroker, cluster, memory_broker
 
-app = App()
+app = App(runtime="trio")
 
 
 @app.task(retry=Retry(max_attempts=1))
@@ -133,7 +133,7 @@ def test_blocking_iteration_on_an_event_loop_warns(broker: MemoryBroker) -> None
     assert list(as_completed([handle])) == [handle], "it has ended: no word"
 
 
-@app.task
+@app.durable_task
 async def ages(seconds: float) -> float:
     await sleep(seconds)
     return seconds
@@ -144,7 +144,7 @@ def note(text: str) -> str:
     return text
 
 
-@app.task
+@app.durable_task
 async def takes_the_first_two(timeout: float | None) -> list[float]:
     await to_thread.run_sync(note, "before")
     handles = [await ages.asubmit(seconds) for seconds in (900, 300, 600)]

@@ -22,7 +22,7 @@ class Point:
 
 @pytest.fixture
 def app():
-    return App()
+    return App(runtime="trio")
 
 
 @pytest.fixture
@@ -606,7 +606,7 @@ def test_an_item_with_a_key_from_another_client_runs_alone(app, broker, calls):
 
 # ---- Declarations ----
 
-module_app = App()
+module_app = App(runtime="trio")
 
 
 @module_app.batch_task()

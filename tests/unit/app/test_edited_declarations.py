@@ -64,8 +64,8 @@ def test_another_request_still_conflicts(first, repeat):
 
 
 @pytest.mark.parametrize(("option", "value"), [("unique", "report"), ("expires_in", 5), ("deadline", 5)])
-def test_reset_option_stays_reset_when_the_workers_begin_to_publish_it(option, value):
-    (web, task), (worker, _task) = [declare({option: value}, publish_options=each) for each in (False, True)]
+def test_reset_option_stays_reset_although_the_workers_publish_it(option, value):
+    (web, task), (worker, _task) = declare({option: value}), declare({option: value})
     with memory_broker() as broker:
         broker.use(web)
         broker.worker(worker).stop()

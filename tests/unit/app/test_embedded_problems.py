@@ -11,7 +11,7 @@ from tq.observability.inspection import Inspection
 from tq.observability.problem_news import REMINDER_S, ProblemNews
 from tq.testing import memory_broker
 
-app = App(edition=2027)
+app = App()
 
 
 @app.task(name="works")

@@ -65,7 +65,7 @@ def test_completed_task_leads_to_its_failed_hook_until_that_completes():
 
 
 def test_wait_for_a_slot_leads_to_the_task_that_holds_it():
-    app = App()
+    app = App(runtime="trio")
     slots = app.limit("slots", concurrency=1)
 
     @app.task(limits=[slots.per(lambda tenant: tenant)])

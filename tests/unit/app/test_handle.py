@@ -45,7 +45,7 @@ def test_failure_includes_the_remote_traceback(app: App, worker: Worker) -> None
 @pytest.mark.parametrize("is_async", [False, True])
 def test_task_cannot_wait_for_itself(is_async: bool) -> None:
     """Its unique key makes the submission return the running task."""
-    app = App()
+    app = App(runtime="trio")
     options: Any = {"name": "again", "unique": "one", "retry": Retry(max_attempts=1)}
     if is_async:
 
@@ -71,7 +71,7 @@ def test_result_of_a_pending_task_times_out(app: App) -> None:
 
 
 def test_a_cancellation_that_outlasts_its_wait_is_reported_as_continuing() -> None:
-    app = App()
+    app = App(runtime="trio")
 
     @app.task
     async def stubborn() -> None:

@@ -80,7 +80,7 @@ def shop(codec=None, order_class=Order, effects=None, *, child_codec=None):
         effects.append(order.customer)
         return order.number
 
-    @app.task(name="plain")
+    @app.durable_task(name="plain")
     def plain():
         ship.submit(order_class(1, "early"))
         sleep(3600)
@@ -166,6 +166,7 @@ def test_crash_repeats_no_child_or_signal_with_a_randomized_codec():
     crash_at_each_step(parent)
 
 
+@pytest.mark.usefixtures("unchecked_histories")
 @pytest.mark.parametrize("is_durable", [True, False])
 def test_replayed_handles_have_the_ids_and_outcomes_of_the_first_run(broker, is_durable):
     version, runs = shop(), []

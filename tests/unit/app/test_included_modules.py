@@ -18,7 +18,7 @@ from tq.worker.lifecycle.import_errors import load_or_explain
 
 JOBS = """
 from tq import App
-app = App(edition=2027, include={include!r})
+app = App(include={include!r})
 def create_app(): ...
 """
 REPORTS = """

@@ -15,7 +15,7 @@ ID = "0190c5f2-7b1e-7c3a-9d4e-5f6a7b8c9d0e"
 KEYS = [(7, "7"), (0, "0"), (Plan.FREE, "1"), (UUID(ID), ID)]
 COMPUTED = ["unique", "order_key", "concurrency_key", "rate_key", "fair_key"]
 
-app = App(edition=2027)
+app = App()
 slots, approval, poke = app.limit("slots", concurrency=1), app.promise("approval", bool), app.signal("poke", int)
 
 
@@ -93,7 +93,7 @@ def test_signal_name_is_not_a_key():
 
 
 def test_worker_computes_the_key_of_a_submission_that_lacks_it():
-    own = App(edition=2027)
+    own = App()
 
     @own.task(name="sync", concurrency_key=lambda account: account)
     def sync(account: int) -> int:

@@ -171,7 +171,7 @@ def test_pause_refunds_estimates_but_not_reported_use(units):
 
 @pytest.mark.parametrize("runtime", ["trio", "asyncio"])
 def test_reported_use_applies_when_the_task_is_cancelled(runtime):
-    app = App()
+    app = App(runtime="trio")
     tokens = app.limit("tokens", quota="1000/d")
 
     @app.task(limits=[tokens], runtime=runtime)
@@ -283,7 +283,7 @@ def test_worker_exits_if_its_declaration_changes_the_kind():
 
 @pytest.mark.parametrize("key", [None, "tenant"])
 def test_explain_names_the_limit_whether_or_not_a_worker_is_free(key):
-    app = App()
+    app = App(runtime="trio")
     api = app.limit("llm.requests", rate="1/m burst 1")
 
     @app.task(runtime="trio", limits=[api if key is None else api.per(key)])

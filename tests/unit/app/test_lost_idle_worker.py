@@ -11,7 +11,7 @@ ONCE = Retry(max_attempts=1)
 
 
 def build(**options):
-    app, runs = App(edition=2027), []
+    app, runs = App(), []
     return app, app.task(name="send", **options)(lambda: runs.append(1)), runs
 
 

@@ -50,7 +50,7 @@ def fails_doctor(broker):
     ("count", "seconds", "urgencies"), [(FAILING_COUNT_MIN, 80, ["now"]), (1, 80, []), (1, 3600, ["today"])]
 )
 def test_failing_steps_are_a_problem_while_their_tasks_sleep(broker, count, seconds, urgencies):
-    app, is_down = App(edition=2027), True
+    app, is_down = App(), True
 
     @step(name="bill", retry=Retry(max_attempts=1000, cap=300))
     def bill() -> None:
@@ -74,7 +74,7 @@ def test_failing_steps_are_a_problem_while_their_tasks_sleep(broker, count, seco
 
 @pytest.mark.parametrize("case", HANDLED + UNHANDLED)
 def test_only_unhandled_failures_of_children_are_urgent(broker, case):
-    app = App(edition=2027)
+    app = App()
 
     @app.task(name="upgrade", delay=20)
     def upgrade() -> int:

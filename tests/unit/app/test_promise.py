@@ -76,7 +76,7 @@ def test_early_value_of_the_wrong_type_is_reported(broker: MemoryBroker) -> None
         promise_handle.result()
 
 
-@app.task
+@app.durable_task
 def waits_for_the_carrier(order: str) -> str:
     return delivered.task(key=order).result().signature
 
@@ -99,7 +99,7 @@ def test_unawaited_promise_cannot_be_used_as_a_boolean() -> None:
         bool(allowed.task("May I?"))
 
 
-@app.task
+@app.durable_task
 def waits_for_a_person() -> str:
     return "yes" if allowed.task("May I?").result() else "no"
 

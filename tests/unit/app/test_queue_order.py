@@ -15,7 +15,7 @@ class Service:
     """An app with tasks of 30 seconds in ``default``, which take ``BACKLOG_S`` on four slots."""
 
     def __init__(self, mail_queues=("mail",), mail_s=1):
-        self.app = App(edition=2027)
+        self.app = App(runtime="asyncio")
         self.running_mails = self.running_mails_max = 0
         self.mail_starts = []
 

@@ -57,8 +57,8 @@ def app(request, broker, monkeypatch):
     return make_app(broker, TracingClient(TracerProvider()), SentryClient(), *others)
 
 
-def make_app(broker, *middleware, edition=2027):
-    app = App(edition=edition, middleware=middleware)
+def make_app(broker, *middleware):
+    app = App(middleware=middleware)
     app.task(name="send")(lambda order: None)
     broker.use(app)
     return app
@@ -155,7 +155,7 @@ def test_only_traces_are_ignored_if_the_existing_task_is_purged(broker):
 
 
 def test_another_tenant_is_a_conflict_although_the_encrypted_arguments_are_gone(broker):
-    app = App(edition=2027, middleware=[TracingClient(TracerProvider()), RequestId()], codec=Randomized())
+    app = App(middleware=[TracingClient(TracerProvider()), RequestId()], codec=Randomized())
 
     @app.durable_task(name="count")
     def count(n: int) -> None:
@@ -180,12 +180,6 @@ def test_middleware_sees_one_submission_with_its_final_outcome(broker):
     keyed(app).submit(1)
     keyed(app).submit(1)
     assert outcomes == ["created", "duplicate"]
-
-
-def test_volatile_headers_apply_in_a_test_broker_without_an_edition(broker):
-    app = make_app(broker, RequestId(), edition=None)
-    first, second = keyed(app).submit(1), keyed(app).submit(1)
-    assert (second.id, second.outcome, "request" in first.status().headers) == (first.id, "duplicate", True)
 
 
 def test_another_propagators_span_is_volatile_but_its_tenant_is_not(broker, monkeypatch):

@@ -15,7 +15,7 @@ from tq.testing import memory_broker
 )
 @pytest.mark.parametrize("is_in_group", [False, True])
 def test_only_another_question_causes_a_warning(caplog, codec, first, second, warnings, is_in_group):
-    app = App(edition=2027, codec=codec)
+    app = App(codec=codec)
     approval = app.promise("approval", bool)
 
     @app.durable_task(name="refund")

@@ -224,7 +224,7 @@ def test_a_declared_schedule_that_can_never_start_is_reported(caplog):
 
 def run_saga(*middleware):
     """Run a saga that is replayed twice and then fails, and return the IDs and keys that its parts observed."""
-    app, seen = App(edition=2027, middleware=middleware), {}
+    app, seen = App(middleware=middleware), {}
 
     def observe() -> None:
         seen[current().type] = (current().id, current().step_id, current().queue)
@@ -297,17 +297,16 @@ def test_faulty_middleware_cannot_stop_a_compensation(caplog):
     ]
 
 
-@pytest.mark.parametrize("edition", [None, 2027])
 @pytest.mark.parametrize("kind", ["inline", "memory_broker", "cluster"])
-def test_the_edition_decides_how_much_middleware_a_test_broker_runs(kind, edition):
+def test_a_test_broker_runs_middleware_in_full(kind):
     recorder = Recorder()
-    app = App(edition=edition, middleware=[recorder])
+    app = App(middleware=[recorder])
     task = app.task(name="task")(lambda: current().headers["request"])
     with {"inline": lambda: inline(app), "memory_broker": memory_broker, "cluster": cluster}[kind]() as broker:
         if kind != "inline":
             broker.run(app)
         assert [task.submit().result(), asyncio.run(task.asubmit()).result()] == ["1", "2"]
-    assert (len(recorder.after), recorder.requests.count("submit_spec")) == ((2, 2) if edition else (0, 0))
+    assert (len(recorder.after), recorder.requests.count("submit_spec")) == (2, 2)
 
 
 def test_a_hook_is_shown_the_headers_of_its_task():
@@ -350,7 +349,7 @@ def test_a_batch_with_mixed_headers_is_reported(caplog, name, middleware, is_rep
 
 
 def test_a_compensation_leaves_no_context_variable_that_only_after_submit_resets():
-    app = App(edition=2027, middleware=[spans := Spans()])
+    app = App(middleware=[spans := Spans()])
     release = app.task(name="release")(lambda: None)
     book = app.task(name="book")(lambda: None)
 
@@ -389,7 +388,7 @@ def test_volatile_headers_must_not_be_one_string():
         MiddlewareChain([recorder])
 
 
-@pytest.mark.parametrize("route", [Route.COMPENSATION, Route.SIGNAL, Route.TEST])
+@pytest.mark.parametrize("route", [Route.COMPENSATION, Route.SIGNAL])
 @pytest.mark.parametrize(
     ("change", "gets_header"),
     [

@@ -18,7 +18,7 @@ class Billing:
 
     def __init__(self, broker, during="running"):
         self.broker, self.client, self.is_broken = broker, broker.client, True
-        app = App(edition=2027)
+        app = App()
 
         @app.durable_task(name="subscription", unique=lambda customer: Unique(customer, during=during))
         def subscription(customer: str) -> None:

@@ -29,7 +29,7 @@ from tq import (
 from tq.client.operations.outbox import OutboxEntry, use_outbox
 from tq.testing import MemoryBroker, crash_at_each_step, inline, memory_broker
 
-app = App()
+app = App(runtime="trio")
 HOUR = 3600
 
 
@@ -63,7 +63,7 @@ def drain() -> list[int]:
     return values
 
 
-@app.task
+@app.durable_task
 def collect(count: int) -> list[int]:
     return [note(number.receive()) for _ in range(count)]
 
@@ -140,7 +140,7 @@ def sender() -> list[int]:
     return receiver.result()
 
 
-@app.task
+@app.durable_task
 def retried() -> list[int]:
     values = [number.receive()]
     if current().attempt == 1:

@@ -40,7 +40,7 @@ def test_call_without_a_wait_names_the_stopping_holder(shop, method, options):
 
 
 def test_stopping_holder_does_not_wait_for_itself():
-    app, seen = App(edition=2027), []
+    app, seen = App(runtime="asyncio"), []
 
     @app.task(name="book", unique="own", runtime="trio")
     async def book() -> None:

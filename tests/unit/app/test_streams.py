@@ -57,7 +57,7 @@ def test_invalid_part_is_rejected(app: App, worker: Worker) -> None:
 
 
 def test_testing_client_delivers_parts_as_they_are_sent() -> None:
-    app = App()
+    app = App(runtime="trio")
 
     @app.task
     async def speak() -> str:

@@ -43,10 +43,9 @@ def test_successor_keeps_its_position_under_an_order_key():
         assert shop.started_s == pytest.approx({"old": 0, "first": 1, "second": 6, "third": 11}, abs=0.5)
 
 
-@pytest.mark.parametrize("edition", [2026, 2027])
 @pytest.mark.parametrize("is_group", [False, True])
-def test_returned_workflow_waits_without_using_its_tasks_timeout(edition, is_group):
-    shop = Shop(edition)
+def test_returned_workflow_waits_without_using_its_tasks_timeout(is_group):
+    shop = Shop()
     call = shop.call("a", unique="k")
     parent = shop.returns(lambda: group([call], failed="skip") if is_group else call, timeout=1)
     with shop.running():

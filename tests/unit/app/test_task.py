@@ -84,7 +84,7 @@ def test_submission_options_override_declared_ones(app: App) -> None:
         retry=Retry(max_attempts=8),
         tags=("a",),
         delay=60,
-        headers={"h": "1", "i": "2"},
+        headers={"h": "1", "i": "2", "tq-explicit": "timeout"},
         result_ttl=60,
         content_type="application/json",
         id="0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90",

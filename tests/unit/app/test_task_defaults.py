@@ -35,8 +35,8 @@ def declare(app, kind, options):
 def test_defaults_equal_stated_options(kind, stated, equivalent):
     if kind == "batch_task":
         equivalent = equivalent | {"store_log": False}
-    with_defaults = declare(App(edition=2027, task_defaults=DEFAULTS), kind, stated)
-    assert with_defaults == declare(App(edition=2027), kind, equivalent)
+    with_defaults = declare(App(task_defaults=DEFAULTS), kind, stated)
+    assert with_defaults == declare(App(), kind, equivalent)
     assert with_defaults[2] is equivalent.get("store_log", False)
 
 

@@ -14,7 +14,7 @@ from tq.testing import inline, memory_broker
 from tq.worker.attempts.missing_options import MISSING_OPTIONS_EVENT
 
 HOUR = 3_600
-app = App(edition=2027)
+app = App()
 runs = []
 
 
@@ -121,9 +121,8 @@ def test_workflow_of_one_call_can_be_updated(broker, is_saved):
     assert handle.status().priority == 7
 
 
-@pytest.mark.parametrize("edition", [2026, 2027])
-def test_update_to_the_default_priority_is_not_a_missing_option(edition):
-    own_app = App(edition=edition)
+def test_update_to_the_default_priority_is_not_a_missing_option():
+    own_app = App()
     urgent = own_app.task(name="urgent", priority=Priority.HIGH)(lambda: None)
     with memory_broker() as broker:
         worker = broker.run(own_app)

@@ -20,7 +20,7 @@ class Position:
 
 class Shop:
     def __init__(self, broker, published):
-        self.app = App()
+        self.app = App(runtime="trio")
         self.stage = self.app.value("stage", str)
         self.go = self.app.signal("go")
         self.broker, self.published = broker, published
@@ -347,7 +347,7 @@ def test_running_task_publishes_within_300_ms(shop):
 
 
 def test_inline():
-    app = App()
+    app = App(runtime="trio")
     stage = app.value("stage", str | None)
 
     @app.task(name="work")

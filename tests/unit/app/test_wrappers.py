@@ -69,7 +69,7 @@ def power(base: int, exponent: int = 1) -> int:
     ],
 )
 def test_wrapper_receives_a_call_that_it_accepts(decorate):
-    app = App(edition=2027)
+    app = App()
     task = app.task(name="power")(decorate(power))
     with inline(app):
         assert task.submit(2, 3).result() == task.submit(2, exponent=3).result() == 8
@@ -91,7 +91,7 @@ def test_wrappers_of_a_bound_method_receive_a_call_that_they_accept(kind, outer,
         return base**exponent
 
     service = type("Service", (), {"power": kind(outer(inner(method)))})()
-    app = App(edition=2027)
+    app = App()
     task = app.task(name="power")(service.power)
     with inline(app):
         assert task.submit(2, 3).result() == 8
@@ -108,7 +108,7 @@ def test_celery_task(decorate, bind):
 
 
 def test_positional_only_parameters_reach_args():
-    app = App(edition=2027)
+    app = App()
     task = app.task(name="first")(wraps(lambda number, /: None)(lambda *args, **_kwargs: args[0]))
     with inline(app):
         assert task.submit(3).result() == 3

@@ -16,7 +16,7 @@ from tq.testing import memory_broker
 @pytest.mark.parametrize("command", ["retry", "explain"])
 @pytest.mark.parametrize("depth", [0, 1, 2])
 def test_suggested_command_completes_the_outermost_task(command: str, depth: int) -> None:
-    app = App(edition=2027)
+    app = App()
     runs: list[str] = []
 
     @app.task(name="caption")

@@ -17,7 +17,7 @@ from tq.testing import memory_broker
     ids=["call", "chain", "group", "chord"],
 )
 def test_workflow_that_is_repeated_under_once_is_a_duplicate(build):
-    app = App(edition=2027)
+    app = App()
     workflow, outcomes = build(app.task(name="echo")(lambda value: value)), []
     with memory_broker() as broker:
         for _ in range(2):

@@ -194,7 +194,7 @@ def test_baggage_reaches_the_task_and_the_tasks_that_it_submits(traced: Traced) 
 
 
 def test_a_suspension_is_not_an_error_but_a_rejected_result_is(traced: Traced) -> None:
-    @traced.app.task
+    @traced.app.durable_task
     def export() -> str:
         sleep(3600)
         return "x" * (limits.RESULT_BYTES_MAX + 1)

@@ -181,7 +181,7 @@ def test_a_suspension_is_not_an_error(init: Init, retried: bool) -> None:
     events = init()
     app = App(worker_middleware=[SentryWorker(retried=retried)])
 
-    @app.task(retry=ONCE)
+    @app.durable_task(retry=ONCE)
     def remind() -> None:
         sleep(3600)
 
@@ -194,7 +194,7 @@ def test_a_suspension_is_not_an_error(init: Init, retried: bool) -> None:
 @pytest.mark.parametrize(("retried", "attempts"), [(False, [2]), (True, [1, 2])])
 def test_a_timeout_is_reported_like_an_exception(init: Init, retried: bool, attempts: list[int]) -> None:
     events = init()
-    app = App(worker_middleware=[SentryWorker(retried=retried)])
+    app = App(worker_middleware=[SentryWorker(retried=retried)], runtime="trio")
 
     @app.task(retry=TWICE, timeout=5)
     async def hang() -> None:
@@ -252,7 +252,7 @@ def test_the_failure_of_an_awaited_task_ends_the_parent_and_is_reported(init: In
     def child() -> None:
         raise ValueError
 
-    @app.task(name="parent")
+    @app.durable_task(name="parent")
     def parent() -> None:
         sleep(1)
         child.submit().result()
@@ -322,7 +322,7 @@ def test_failure_is_reported_if_the_deadline_passes_during_its_backoff(reported,
 
 
 def test_timed_out_handler_that_ends_after_the_deadline_is_not_reported(reported):
-    app = App(worker_middleware=[SentryWorker()])
+    app = App(worker_middleware=[SentryWorker()], runtime="trio")
 
     @app.task(name="sms", retry=TWICE, timeout=1, deadline=10, runtime="trio")
     async def sms() -> None:
@@ -339,7 +339,7 @@ def test_timed_out_handler_that_ends_after_the_deadline_is_not_reported(reported
 
 @pytest.mark.parametrize("is_in_step", [False, True])
 def test_each_error_that_pauses_a_task_is_reported_once(is_in_step: bool, reported: list[str]) -> None:
-    app = App(edition=2027, worker_middleware=[SentryWorker()])
+    app = App(worker_middleware=[SentryWorker()])
     errors: list[type[Exception]] = [NameError]
 
     def bill() -> None:
@@ -361,7 +361,7 @@ def test_each_error_that_pauses_a_task_is_reported_once(is_in_step: bool, report
 @pytest.mark.parametrize("kind", ["def", "async def", "batch"])
 @pytest.mark.parametrize(("ignored", "expected"), [([], 1), ([LookupError], 0)])
 def test_failure_before_a_deadline_is_a_real_exception_to_sentrys_filters(init, kind, ignored, expected):
-    events, app = init(ignore_errors=ignored), App(worker_middleware=[SentryWorker()])
+    events, app = init(ignore_errors=ignored), App(runtime="trio", worker_middleware=[SentryWorker()])
 
     def fail(items: list[int]) -> list[int]:
         raise KeyError("private")
@@ -379,7 +379,7 @@ def test_failure_before_a_deadline_is_a_real_exception_to_sentrys_filters(init, 
 
 
 def test_timeout_is_reported_if_the_deadline_passes_during_its_backoff(reported):
-    app = App(worker_middleware=[SentryWorker()])
+    app = App(worker_middleware=[SentryWorker()], runtime="trio")
 
     @app.task(name="slow", retry=Retry(backoff_base=200), timeout=1, deadline=100)
     async def slow() -> None:

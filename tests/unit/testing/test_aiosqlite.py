@@ -12,7 +12,7 @@ SLOW_QUERY = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHE
 
 
 def test_queries_take_no_virtual_time_and_their_resource_is_closed():
-    app, closed = App(edition=2027), []
+    app, closed = App(), []
 
     @app.resource("db")
     async def connect():
@@ -37,7 +37,7 @@ def test_queries_take_no_virtual_time_and_their_resource_is_closed():
 @pytest.mark.parametrize("waits_for", ["timer", "broker"])
 def test_a_query_that_waits_for_a_lock_lets_the_holder_continue(waits_for, tmp_path, monkeypatch):
     monkeypatch.setattr(asyncio_loop, "QUERY_WAIT_S_MAX", 0.05)
-    app = App(edition=2027)
+    app = App()
     notify = app.task(name="notify")(lambda: None)
 
     @app.task(retry=Retry(max_attempts=1))

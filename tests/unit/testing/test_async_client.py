@@ -189,7 +189,7 @@ def test_sync_handler_can_run_its_own_event_loop() -> None:
 
 
 def test_async_handler_can_use_the_async_client() -> None:
-    app = App()
+    app = App(runtime="trio")
 
     @app.task(name="leaf", runtime="asyncio")
     async def leaf(n: int) -> int:

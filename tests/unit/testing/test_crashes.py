@@ -14,7 +14,7 @@ import trio
 from tq import App, Fatal, Retry, TaskFailed, WaitTimeout, Workflow, current, sleep, step
 from tq.testing import crash_at_each_step, crashes, memory_broker
 
-app = App()
+app = App(runtime="trio")
 counter = itertools.count()
 shipped: list[str] = []
 
@@ -34,7 +34,7 @@ def add(a: int, b: int) -> int:
     return a + b
 
 
-@app.task
+@app.durable_task
 async def sell(order: str, cents: int) -> str:
     receipt = await charge(order, cents)
     await sleep(86_400)
@@ -75,7 +75,7 @@ async def differs(order: str) -> int:
 delivered = app.promise("delivered", str)
 
 
-@app.task
+@app.durable_task
 async def waits_in_vain(order: str) -> str:
     await charge(order, 1)
     try:
@@ -121,7 +121,7 @@ def test_new_code_without_progress_counts_as_an_attempt() -> None:
     def deployed(name: str) -> App:
         app = App()
 
-        @app.task(name="sell")
+        @app.durable_task(name="sell")
         def sell(order: str) -> int:
             step(key=name)(charge_here.function)(order, 1)
             sleep(86_400)
@@ -143,7 +143,7 @@ def test_open_promise_is_not_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
     crash_at_each_step(waits_in_vain, "o")
 
 
-@app.task
+@app.durable_task
 async def ships_concurrently_with_steps(order: str) -> str:
     if not current().is_rerun:
         shipped.clear()

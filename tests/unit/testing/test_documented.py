@@ -34,7 +34,7 @@ from tq import (
 )
 from tq.testing import MemoryBroker, cluster, inline, memory_broker
 
-app = App()
+app = App(runtime="trio")
 ran: list[Any] = []
 once = Retry(max_attempts=1)
 
@@ -188,8 +188,8 @@ def a_batch_with_refusals(broker: MemoryBroker) -> None:
 def times_of_a_task(broker: MemoryBroker) -> None:
     note.options(delay=5).submit()
     note.options(not_before=broker.now + timedelta(seconds=5)).submit()
-    note.options(delay=60, expires_in=5).submit()
-    note.options(delay=60, deadline=5).submit()
+    note.options(queue="unserved", expires_in=5).submit()
+    note.options(queue="unserved", deadline=5).submit()
     note.options(result_ttl=1).submit()
     for task in (slow, aslow):
         task.options(timeout=5, retry=Retry(max_attempts=2)).submit()
@@ -266,7 +266,7 @@ def retries_by_hand(broker: MemoryBroker) -> None:
     one = fail.submit()
     flow = fail.task(1).then(note).submit()
     members = group([fail.task(1), note.task(1)]).then(total).submit()
-    late = note.options(delay=60, deadline=1, expires_in=1).submit()
+    late = note.options(queue="unserved", deadline=1, expires_in=1).submit()
     stopped = note.options(delay=60).submit()
     stopped.cancel()
     broker.run_until_done()
@@ -407,7 +407,7 @@ def groups_that_grow(broker: MemoryBroker) -> None:
 @pytest.mark.parametrize("overlap", ["skip", "queue", "cancel", "allow"])
 @pytest.mark.parametrize("task", [slow, aslow])
 def test_overlapping_schedule_runs(task: Any, overlap: Any) -> None:
-    mine = App()
+    mine = App(runtime="trio")
     mine.cron("@every 60s", overlap=overlap)(mine.task(name="run")(task.function))
     with memory_broker() as broker:
         broker.run(mine)

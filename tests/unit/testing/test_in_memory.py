@@ -28,7 +28,7 @@ from tq import (
 from tq.testing import in_memory, inline, memory_broker
 
 RAN: list[Any] = []
-app = App(worker_middleware=[])
+app = App(worker_middleware=[], runtime="trio")
 
 
 @pytest.fixture(autouse=True)
@@ -57,7 +57,7 @@ def broken(text: str) -> None:
 allowed = app.promise("allowed", bool)
 
 
-@app.task
+@app.durable_task
 def asks_for_a_minute() -> str:
     try:
         return str(allowed.task("May I?").result(timeout=60))
@@ -304,7 +304,7 @@ def test_inline_handler_can_wait_for_its_child() -> None:
 @pytest.mark.parametrize(("kind", "n"), [("def", 1), ("asyncio", 6), ("trio", 6)])
 def test_handlers_of_two_apps_can_call_each_other(kind: str, n: int) -> None:
     """Each app has its own broker. With ``n=1``, the second app calls back into the first."""
-    first, second = App(), App()
+    first, second = App(runtime="trio"), App(runtime="trio")
 
     @second.task(name="add")
     def add(n: int) -> int:
@@ -455,7 +455,7 @@ def test_inline_resumes_a_task_when_its_promise_is_completed() -> None:
 
 
 def test_second_app_that_a_task_uses_submits_to_the_test_broker() -> None:
-    main, second = App(), App("127.0.0.1:1")
+    main, second = App(runtime="trio"), App("127.0.0.1:1", runtime="trio")
     render = second.task(name="render")(lambda: None)
 
     @main.task(name="publish")
@@ -479,10 +479,8 @@ def test_client_has_only_the_permissions_of_its_api_key() -> None:
 
 
 def test_worker_has_only_the_permissions_of_its_api_key() -> None:
-    with memory_broker() as broker:
+    with memory_broker() as broker, pytest.raises(PermissionDenied):
         broker.run(app, api_key=broker.client.create_key("shop", "app").key)
-        with pytest.raises(PermissionDenied):
-            broker.advance(1)
 
 
 def test_api_key_in_the_environment_is_not_sent_to_the_test_broker(monkeypatch: pytest.MonkeyPatch) -> None:

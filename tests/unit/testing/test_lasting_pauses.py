@@ -14,7 +14,7 @@ async def hold(reference: int) -> None: ...
 
 
 def declare(next_reference, delays=()):
-    app, delays = App(edition=2027), iter(delays)
+    app, delays = App(), iter(delays)
 
     @app.durable_task(name="book")
     async def book() -> str:

@@ -36,7 +36,7 @@ async def acharge(amount: int) -> int:
 
 def build_app(runtime: str, amount: int = 5, before: Callable[[App], object] = lambda _app: None) -> App:
     """Return an app whose task charges, sleeps for a day, and charges again."""
-    app = App(resources={"fee": lambda: 1})
+    app = App(runtime="trio", resources={"fee": lambda: 1})
 
     def bill(customer: str, fee: int = resource("fee")) -> None:
         before(app)

@@ -16,7 +16,7 @@ from tq.testing import Inline, MemoryBroker, cluster, inline, memory_broker, thr
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(60)]  # A failure here would hang forever.
 
-app = App()
+app = App(runtime="trio")
 Send = Callable[..., Awaitable[Any]]
 
 

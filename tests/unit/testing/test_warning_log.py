@@ -41,14 +41,14 @@ def test_repeated_step_is_shown(caplog):
 
 def test_submission_without_the_declared_options_is_shown(shown):
     app = App()
-    declare(app, retry=Retry(max_attempts=1))
+    declare(app, unique=lambda: "key")
     with inline(app) as broker:
         broker.client.submit("work", b"{}", content_type="application/json")
     assert shown() == [MISSING_OPTIONS_EVENT]
 
 
 def test_collision_of_unique_keys_is_shown(shown):
-    app = App(edition=2027)
+    app = App()
     tasks = [declare(app, name, unique="ada", delay=5) for name in ("digest", "reindex")]
     with memory_broker() as broker:
         broker.run(app)
@@ -64,12 +64,12 @@ def test_task_outside_its_declared_queue_is_shown(shown):
     with memory_broker() as broker:
         broker.run(app)
         for _ in range(2):
-            broker.client.submit("work", b"{}", content_type="application/json")
+            broker.client.submit("work", b"{}", content_type="application/json", queue="other")
     assert shown() == [UNSERVED_EVENT]
 
 
 def test_task_that_a_deploy_has_renamed_is_shown(shown):
-    old, new = App(edition=2027), App(edition=2027)
+    old, new = App(), App()
     task = declare(old, delay=DAY)
     declare(new, "renamed")
     with memory_broker() as broker:
@@ -81,7 +81,7 @@ def test_task_that_a_deploy_has_renamed_is_shown(shown):
 
 
 def test_tasks_that_wait_on_purpose_are_not_shown(shown):
-    app = App(edition=2027)
+    app = App()
     work, mail = declare(app), declare(app, "mail", queue="mail")
     with memory_broker() as broker:
         broker.use(app)
@@ -97,7 +97,7 @@ def test_tasks_that_wait_on_purpose_are_not_shown(shown):
 
 
 def test_provoked_faults_are_not_shown(shown):
-    app = App(edition=2027)
+    app = App()
 
     @step(name="charge", retry=Retry(max_attempts=2))
     def charge() -> None:
@@ -126,7 +126,7 @@ def test_provoked_faults_are_not_shown(shown):
     [(90 * DAY, None, True), (90 * DAY, 90 * DAY, False), (3600, None, False), (3600, 60, True), (None, 60, False)],
 )
 def test_result_ttl_beyond_the_retention_is_shown_when_the_worker_starts(shown, result_ttl, keep, is_shown):
-    app = App(edition=2027)
+    app = App()
     declare(app, queue="reports", result_ttl=result_ttl)
     with memory_broker() as broker:
         if keep is not None:

@@ -39,7 +39,7 @@ def fail_after_progress():
 
 def run_to_the_end(function, *, cancel=False, **options):
     """Return the task's final state, and the ``state`` field of each line about one of its attempts."""
-    app = App()
+    app = App(runtime="trio")
     task = app.task(name="task", retry=Retry(max_attempts=1 if cancel else 2), **options)(function)
     with memory_broker() as broker:
         worker, handle = broker.run(app), task.submit()

@@ -145,7 +145,7 @@ def test_thread_inherits_no_variables_from_its_handler():
 
 @pytest.mark.parametrize("is_async", [False, True])
 def test_locals_of_a_failed_task_are_freed_without_the_garbage_collector(is_async):
-    app, documents = App(), []
+    app, documents = App(runtime="trio"), []
 
     def render():
         document = {"a large object"}

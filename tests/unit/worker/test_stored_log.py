@@ -211,8 +211,9 @@ def test_replay_repeats_no_line_but_middleware_and_new_generations_add_theirs(br
     assert words(handle) == ["before", "begin1", "step", "before", "awake", "before", "begin2", "step"]
 
 
-def test_plain_task_keeps_logging_after_it_has_left_its_stored_steps(broker):
-    app = App(edition=2026)
+@pytest.mark.usefixtures("unchecked_histories")
+def test_unchecked_history_keeps_logging_after_it_has_left_its_stored_steps(broker):
+    app = App()
 
     @step(name="work")
     def work(attempt: int) -> None:
@@ -231,7 +232,7 @@ def test_plain_task_keeps_logging_after_it_has_left_its_stored_steps(broker):
 
 
 def test_plain_tasks_retry_keeps_the_lines_before_its_stored_step(broker):
-    app = App(edition=2026)
+    app = App()
     work = step(name="work")(lambda: None)
 
     @app.task(name="plain", store_log=True)

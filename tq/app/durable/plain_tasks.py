@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from tq.limits import NAME_CHARS_MAX
 from tq.model import step_record
-from tq.model.divergence import Cause, Divergence
+from tq.model.divergence import WAIT_REFUSAL, Cause, Divergence
 from tq.verdicts import Fatal, Stopped
 from tq.worker.context import AttemptContext
 
@@ -22,11 +22,6 @@ if TYPE_CHECKING:
 
 PAUSES_MAX: Final = 10_000  # For each task type. A task beyond this number is replayed by each of its tries.
 _CAUSES_IN_CODE: Final = (Cause.BLOCKED, Cause.RESEMBLES, Cause.ERROR)  # The others can end without a deploy.
-_REASON: Final = "a plain task cannot sleep durably or wait, because a replay would repeat its effects outside steps"
-_REMEDY: Final = "Move those effects into steps, and declare the task with `@app.durable_task`"
-_DETAIL: Final = (
-    f"NotDurable: {_REASON}. {_REMEDY}. If you remove the wait instead, continue the task with the resolution `skip`"
-)
 
 
 class NotDurable(Fatal):
@@ -53,7 +48,7 @@ def check_may_wait(context: AttemptContext, action: str) -> None:
             raise Stopped
         name = wait[:NAME_CHARS_MAX]
         step_log.append(step_record.encode_note(b"", name), continues=False, is_refused_wait=True)
-        step_log.pause(Divergence(max(0, step_log.writer.next_unsent_number - 1), name, (), Cause.ERROR, 0, _DETAIL))
+        step_log.pause(Divergence(max(0, step_log.writer.next_unsent_number - 1), name, (), Cause.REFUSED_WAIT, 0))
     raise Stopped
 
 
@@ -67,7 +62,7 @@ class PlainRuns:
         """Raise ``Stopped`` if the task would only pause again, so that its function is not called."""
         history = step_log.history
         if not step_log.may_wait and history.refused_wait and history.refused_wait[0] not in history.skipped_rows:
-            _stay_paused(step_log, Divergence(*history.refused_wait, (), Cause.ERROR, 0, _DETAIL))
+            _stay_paused(step_log, Divergence(*history.refused_wait, (), Cause.REFUSED_WAIT, 0))
         length, divergence = self._pauses.pop(step_log.context.id_bytes, (0, None))
         if divergence is not None and step_log.was_paused and length == step_log.writer.next_number:
             _stay_paused(step_log, divergence)
@@ -76,7 +71,7 @@ class PlainRuns:
         """Raise ``NotDurable`` if a wait has been refused, even if the function has caught the interrupt."""
         if step_log.refused_wait is not None:
             raise NotDurable(
-                f"task {step_log.context.type} was stopped before `{step_log.refused_wait}`: {_REASON}. {_REMEDY}. "
+                f"task {step_log.context.type} was stopped before `{step_log.refused_wait}`, because {WAIT_REFUSAL}. "
                 "Then retry it."
             )
         divergence = step_log.divergence

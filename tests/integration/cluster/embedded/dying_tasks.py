@@ -5,7 +5,7 @@ import os
 
 from tq import App, Fatal, Retry, group, sleep
 
-app, once = App(edition=2027), Retry(max_attempts=1)
+app, once = App(), Retry(max_attempts=1)
 approval = app.promise("failed-promise", str)
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tq import App, Retry, step
 
-app = App(edition=2027)
+app = App()
 
 
 def record(name: str) -> None:

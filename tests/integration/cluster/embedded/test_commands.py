@@ -19,7 +19,7 @@ from tq.util.queue_directory import QueueDirectory
 
 RETENTION = {"TQ_RETENTION__FINISHED_KEEP_MS": "2592000000"}
 
-app = App(edition=2027)
+app = App()
 
 
 @app.task(name="divide", retry=Retry(max_attempts=1))

@@ -31,7 +31,7 @@ def test_invalid_spare_threads_are_rejected(value):
 
 @pytest.mark.parametrize("spare_threads", [0, 1])
 def test_hung_call_stops_other_tasks_only_without_a_spare_thread(directory, caplog, spare_threads):
-    app, began, response = App(edition=2027), threading.Event(), threading.Event()
+    app, began, response = App(), threading.Event(), threading.Event()
     hangs = app.task(name="hangs")(lambda: began.set() or response.wait())
     other = app.task(name="other")(lambda: "done")
     with app.embedded(directory, concurrency=1, spare_threads=spare_threads) as queue:
@@ -54,7 +54,7 @@ def test_hung_call_stops_other_tasks_only_without_a_spare_thread(directory, capl
 def test_pages_and_commands_use_no_cluster_terms(directory, monkeypatch, concurrency):
     monkeypatch.setattr(brief_connections, "SILENCE_S", WAIT_S)
     monkeypatch.setattr(brief_connections, "UNREACHABLE_S", WAIT_S)
-    app, response = App(edition=2027), threading.Event()
+    app, response = App(), threading.Event()
     waits = app.task(name="waits")(lambda: response.wait())
     with app.embedded(directory, concurrency=concurrency):
         try:

@@ -76,7 +76,7 @@ def test_every_death_is_reported(sandbox, tmp_path, monkeypatch, caplog, kind):
 
 def test_full_disk_and_stalled_outbox_are_problems_but_the_process_is_healthy(tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("TQ_LIMITS__DISK_FREE_MIN_BYTES", str(shutil.disk_usage(tmp_path).total))
-    app, url = App(edition=2027), f"sqlite:///{tmp_path}/shop.db"
+    app, url = App(), f"sqlite:///{tmp_path}/shop.db"
     ping = app.task(name="ping")(lambda: None)
     create_tables(url)
     queue = app.embedded(tmp_path / "queue", outbox=url)
@@ -92,7 +92,7 @@ def test_full_disk_and_stalled_outbox_are_problems_but_the_process_is_healthy(tm
 
 def test_only_one_user_of_a_queue_logs_and_another_takes_over(tmp_path, caplog):
     first, second = App().embedded(tmp_path, concurrency=0), App().embedded(tmp_path, concurrency=0)
-    app = App(edition=2027)
+    app = App()
     with app.embedded(tmp_path, concurrency=0):
         try:
             first.start()
@@ -110,7 +110,7 @@ def test_only_one_user_of_a_queue_logs_and_another_takes_over(tmp_path, caplog):
 
 
 def test_quoted_error_is_escaped_and_masked(tmp_path, caplog):
-    app = App(edition=2027)
+    app = App()
     provider = app.limit("provider", rate="100/s")
 
     @app.task(limits=[provider])
@@ -148,7 +148,7 @@ from tq import App
 from tq.app.embedded import problem_watch
 
 problem_watch.FIRST_CHECK_S = problem_watch.CHECK_S = 0.3
-app, loggers, has_problem = App(edition=2027), set(), threading.Event()
+app, loggers, has_problem = App(), set(), threading.Event()
 app.task(name="known")(lambda: None)
 queue = app.embedded("queue", resources={"unused": 1})
 

@@ -52,7 +52,7 @@ if __name__ == "__main__":
 
 @pytest.mark.skipif(not CAN_START_THREADS_AT_EXIT, reason="this Python cannot start a thread at exit")
 def test_exit_drains_with_working_pools_and_does_not_wait_for_a_hung_thread(tmp_path):
-    (tmp_path / "jobs.py").write_text("import tq\napp = tq.App(edition=2027)")
+    (tmp_path / "jobs.py").write_text("import tq\napp = tq.App()")
     done = run_script(tmp_path, EXITING_SCRIPT)
     assert (done.returncode, done.stdout) == (0, "drained\n"), done.stderr
     assert not find_brokers(tmp_path / "queue")
@@ -68,14 +68,14 @@ def test_exit_drains_with_working_pools_and_does_not_wait_for_a_hung_thread(tmp_
     ids=["unguarded", "gevent"],
 )
 def test_unsuitable_script_is_rejected(tmp_path, script, subject):
-    (tmp_path / "jobs.py").write_text("import tq\napp = tq.App(edition=2027)")
+    (tmp_path / "jobs.py").write_text("import tq\napp = tq.App()")
     assert subject in run_script(tmp_path, script).stderr.rpartition("ConfigError: ")[2].splitlines()[0]
     assert not find_brokers(tmp_path / "queue")
 
 
 CHILD_SCRIPT = """
 import os, subprocess, tq
-app = tq.App(edition=2027)
+app = tq.App()
 
 @app.task(executor="process")
 def convert() -> None:
@@ -116,7 +116,7 @@ def test_script_that_a_child_process_cannot_import_is_rejected(tmp_path, argumen
 
 POOL_SCRIPT = """
 import multiprocessing, os, tq
-app, other = tq.App(edition=2027), tq.App(edition=2027)
+app, other = tq.App(), tq.App()
 double = app.task(name="double")(lambda number: 2 * number)
 
 def submit(address):

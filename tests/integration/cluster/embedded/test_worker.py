@@ -29,13 +29,13 @@ def directory(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:  # A compensation waits for one lease.
         patch.setenv("TQ_LEASES__LEASE_MS", "6000")
         patch.setenv("TQ_LEASES__HEARTBEAT_MS", "500")
-        with App().embedded(path, concurrency=0):
+        with App(runtime="trio").embedded(path, concurrency=0):
             yield path
 
 
 @pytest.fixture
 def app():
-    with App(edition=2027) as app:
+    with App(runtime="asyncio") as app:
         yield app
 
 

@@ -24,7 +24,7 @@ def directory(tmp_path_factory):
 @pytest.fixture
 def create_queue(directory):
     """Return a function that creates another queue object of one app."""
-    with App(edition=2027) as app:
+    with App() as app:
         yield lambda: app.embedded(directory, concurrency=0)
         app.embedded(directory).stop()
 
@@ -70,7 +70,7 @@ def test_request_starts_nothing_if_a_stop_has_followed_the_wrapping(create_queue
 @pytest.mark.parametrize("protocol", ["wsgi", "asgi"])
 @pytest.mark.parametrize(("calls", "count"), [("stop", 1), ("start stop", 1), ("stop start", 0)])
 def test_request_after_a_stop_is_logged_once(directory, caplog, protocol, calls, count):
-    with App(edition=2027) as app:
+    with App() as app:
         app.task(name="nothing")(lambda: None)
         queue = app.embedded(directory, concurrency=1)
         send_request = wrap(queue, protocol)

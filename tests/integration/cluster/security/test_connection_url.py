@@ -25,7 +25,7 @@ SHOP = """
 import os
 from tq import App, Client
 
-app = App(edition=2027)
+app = App()
 
 @app.task(name="child", executor="process", store_log=True)
 def child() -> str:

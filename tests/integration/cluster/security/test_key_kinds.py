@@ -186,7 +186,7 @@ PLACES: dict[str, Callable[[Cluster, str], bool]] = {
     "URL with an uppercase scheme": lambda c, key: use(Client(c.url(key).replace("tqs", "TQS", 1))),
     "URL of another address": lambda c, key: use(Client(with_access_of(c.url(key), c.address))),
     "TQ_BROKERS": lambda c, key: use_variable(c, "TQ_BROKERS", c.url(key)),
-    "App": lambda c, key: use_app(App(c.url(key), edition=2027)),
+    "App": lambda c, key: use_app(App(c.url(key))),
     "--api-key": lambda c, key: use_command(c, "--api-key", key),
     "--api-key-file": lambda c, key: use_command(c, "--api-key-file", str(c.write(key))),
     "--brokers": lambda c, key: use_command(c, "--brokers", c.url(key)),

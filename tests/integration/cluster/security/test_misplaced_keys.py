@@ -105,7 +105,7 @@ CONNECTION_PLACES = {
     "api_key": lambda text: connect(api_key=text),
     "api_key as a path": lambda text: connect(api_key=Path(text)),
     "ca_file": lambda text: connect(ca_file=text),
-    "App": lambda text: repr(App(text, edition=2027)),
+    "App": lambda text: repr(App(text)),
     **{name: with_variable(name) for name in ("TQ_BROKERS", "TQ_API_KEY", "TQ_API_KEY_FILE", "TQ_CA_FILE")},
     **{name: command(f"queues {name} {{}}") for name in ("--brokers", "--api-key", "--api-key-file", "--ca-file")},
     "TQ_BROKERS of a command": command("queues", TQ_BROKERS="{}"),

@@ -12,7 +12,7 @@ import trio
 
 from tq import App, Fatal, Retry, Snooze, current, step
 
-app = App()
+app = App(runtime="trio")
 
 
 @dataclasses.dataclass

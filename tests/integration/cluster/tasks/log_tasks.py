@@ -27,7 +27,7 @@ class Scrambled:
         return JsonCodec().decode(data[::-1], content_type.removesuffix("+x"), hint)
 
 
-app = App(edition=2027)
+app = App()
 
 
 def script(label: str, ending: str, gate: str):

@@ -27,7 +27,7 @@ class Encrypted:
         return self.json.decode(self.cipher.decrypt(data), kind.removesuffix("+fernet"), hint)
 
 
-app = App(edition=2027, codec=Encrypted())
+app = App(codec=Encrypted())
 
 
 def pay(text: str) -> str:

@@ -8,7 +8,7 @@ from typing import Any
 
 from tq import App, Fatal, Workflow, group
 
-app = App(edition=2027)
+app = App()
 log = logging.getLogger(__name__)
 
 

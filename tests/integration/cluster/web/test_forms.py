@@ -136,7 +136,7 @@ def step(value: object = None) -> None:
 
 @covers("cancel_workflow", "retry_workflow")
 def workflow(visit: Visit) -> None:
-    app = App(visit.web.brokers, edition=2027)
+    app = App(visit.web.brokers)
     declared = app.task(queue=visit.name)(step)
     visit.open(f"/workflows/{declared.task().then(declared).submit().id}")
     app.close()

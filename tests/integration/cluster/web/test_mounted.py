@@ -112,7 +112,7 @@ def client(address: str) -> Iterator[Client]:
 
 @pytest.fixture(scope="module")
 def app(address: str) -> Iterator[App]:
-    app = App(address, edition=2027)
+    app = App(address)
     yield app
     app.close()
 
@@ -395,7 +395,7 @@ def test_cluster_records_the_person_and_survives_frozen_nodes(
     nodes = sandbox.brokers(3)
     start_all(nodes)
     nodes.sort(key=lambda node: node.is_leader())
-    app = App([node.address for node in nodes], edition=2027)
+    app = App([node.address for node in nodes])
     site = Site(app, api_key=app.client.create_key("shop-ui", "operator").key)
     site("/do/pause_queue", {"name": "mail"})  # A follower forwards this.
     eventually("the change is recorded", lambda: bool(app.client.audit(by="ada")), nodes[0])

@@ -22,7 +22,7 @@ INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django.
 MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware", "django.contrib.auth.middleware.AuthenticationMiddleware"
 ]
-OPTIONS = {"edition": 2027, "brokers": f"embedded:{os.getcwd()}/real"}
+OPTIONS = {"brokers": f"embedded:{os.getcwd()}/real"}
 TASKS = {"default": {"BACKEND": "tq.contrib.django.TqBackend", "OPTIONS": OPTIONS}}
 """
 GUIDES_BLOCK = 'with self.settings(TASKS={"default": backend}), app.embedded(concurrency=0):'

@@ -41,7 +41,7 @@ from django.urls import include, path
 settings.configure(
     SECRET_KEY="test", ALLOWED_HOSTS=["127.0.0.1"], ROOT_URLCONF="urls",
     INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes", "tq.contrib.django"],
-    TASKS={"default": {"BACKEND": "tq.contrib.django.TqBackend", "OPTIONS": {"edition": 2027}}},
+    TASKS={"default": {"BACKEND": "tq.contrib.django.TqBackend"}},
     MIDDLEWARE=[
         "django.middleware.cache.UpdateCacheMiddleware", "django.middleware.security.SecurityMiddleware",
         "django.middleware.csrf.CsrfViewMiddleware", "accounts.middleware",
@@ -98,7 +98,7 @@ def start_proxy(sandbox: Sandbox, port: int, backend_port: int) -> None:
 def test_only_staff_can_cancel_a_task(
     sandbox: Sandbox, shared_broker: Broker, client: Client, source: str, server: str, name: str
 ) -> None:
-    files = {"accounts.py": ACCOUNTS, "host.py": source, "tasks.py": "import tq\napp = tq.App(edition=2027)"}
+    files = {"accounts.py": ACCOUNTS, "host.py": source, "tasks.py": "import tq\napp = tq.App()"}
     for _language, text in blocks(ROOT / "docs/guides/web-ui.md"):
         files[FILE_NAME.match(text)[1]] = text.replace('WebUI(app, "/tq"', 'WebUI(app, "/shop/tq"')
     for file, text in files.items():

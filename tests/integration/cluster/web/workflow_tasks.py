@@ -6,7 +6,7 @@ import anyio
 
 from tq import App, Workflow, group
 
-app = App(edition=2027)
+app = App()
 
 
 @app.task(queue="idle")

@@ -17,7 +17,7 @@ from tq.contrib.outbox import create_tables, outbox
 
 JOBS = """
 from tq import App
-app = App(edition=2027, include=["counting"])
+app = App(include=["counting"])
 """
 COUNTING = """
 import sqlite3

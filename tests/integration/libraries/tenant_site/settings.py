@@ -21,7 +21,6 @@ DATABASES = {
 }
 MIDDLEWARE = ["django_tenants.middleware.main.TenantMainMiddleware", "tenancy.remember_tenant"]
 OPTIONS = {
-    "edition": int(os.environ["EDITION"]),
     "runtime": "asyncio",
     "middleware": ["tenancy.SendTenant", f"{SITE}.middleware.SendSchema"],
     "worker_middleware": ["tenancy.SelectTenant"],

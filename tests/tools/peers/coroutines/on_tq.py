@@ -6,7 +6,7 @@ from tests.tools.peers.coroutines.order import Order, run_task
 from tq import App
 from tq.contrib.outbox import outbox
 
-app = App(edition=2027)
+app = App()
 
 
 @app.task

@@ -8,7 +8,7 @@ from tests.tools.peers.embedded.work import work
 from tests.tools.peers.mark import Document
 from tq import App, TaskHandle, step
 
-app = App(edition=2027)
+app = App()
 
 
 @app.task

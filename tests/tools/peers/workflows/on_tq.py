@@ -3,7 +3,7 @@ from __future__ import annotations
 from tests.tools.peers.workflows import ATTEMPTS, CHAIN_LENGTH, TIMEOUT_SECONDS
 from tq import App, Retry, group
 
-app = App(edition=2027)
+app = App()
 
 
 @app.task(timeout=TIMEOUT_SECONDS, retry=Retry(max_attempts=ATTEMPTS))

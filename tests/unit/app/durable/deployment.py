@@ -12,6 +12,7 @@ import anyio
 import pytest
 import trio
 
+from tests.support.unchecked_histories import beginning_unchecked_histories
 from tests.unit.app.durable.virtual_time import run_in_virtual_time, run_on_asyncio, run_on_trio
 from tests.unit.app.steps_rig import TASK_ID, DurableTaskRig, Loop
 from tq import step
@@ -26,11 +27,14 @@ from tq.worker.executors.invoke import ainvoke, invoke
 from tq.worker.handlers import Handler, is_async_callable
 
 effects: list[Any] = []
-both_decorators = pytest.mark.parametrize("is_durable", [True, False], ids=["durable", "plain"])
+both_decorators = pytest.mark.parametrize("is_durable", [True, False], ids=["durable", "unchecked"])
 
 
 class Deployment(DurableTaskRig):
-    """One task, which each ``deploy`` replays with the given code in virtual time. A completion is not stored."""
+    """One task, which each ``deploy`` replays with the given code in virtual time. A completion is not stored.
+
+    Without ``is_durable``, the task begins an unchecked history.
+    """
 
     def has_backlog(self) -> bool:
         return False
@@ -46,9 +50,11 @@ class Deployment(DurableTaskRig):
     def now_ms(self) -> int:
         return self.now + round(self._clock() * 1000)
 
+    @beginning_unchecked_histories()
     def deploy(self, function: Callable[[], Any]) -> AttemptOutcome:
         self.definition = Definition("t", function, JsonCodec())
-        call = make_handler(self.definition, is_durable=self.is_durable)
+        self.definition.is_durable = self.is_durable
+        call = make_handler(self.definition)
         handler = Handler("t", call, "thread", "", reads_pages=True, give_up_on=self.give_up_on)
         history = [self.now, list(self.rows), None, self.tries] if self.rows else None
         context = Context(TASK_ID, "t", "q", 1, 0, 1, None, {}, None, self, remembered=history)

@@ -11,7 +11,9 @@ import trio
 from tq import App, Retry, sleep, step
 from tq.testing import memory_broker
 
-app = App()
+pytestmark = pytest.mark.usefixtures("unchecked_histories")  # The plain tasks stand for those of earlier releases.
+
+app = App(runtime="trio")
 outcomes: list[str] = []
 tries: list[str] = []
 
@@ -94,7 +96,7 @@ def test_replay_on_trio_repeats_the_cancellation() -> None:
 
 
 def test_error_of_an_awaited_future_is_located_in_the_step():
-    app = App()
+    app = App(runtime="trio")
 
     @step(name="reserve")
     async def reserve() -> None:

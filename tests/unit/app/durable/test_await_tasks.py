@@ -38,7 +38,7 @@ from tq.verdicts import Stopped
 from tq.worker.context import Context
 from tq.worker.durable.suspension import ActiveWait
 
-app = App()
+app = App(runtime="trio")
 done: list[Any] = []
 
 
@@ -56,7 +56,7 @@ def add(a: int, b: int) -> int:
     return a + b
 
 
-@app.task
+@app.durable_task
 def slow() -> str:
     done.append("slow")
     sleep(90)
@@ -81,7 +81,7 @@ def notify_sync(text: str) -> None:
 # ---- Sleeping ----------------------------------------------------------------------------------------
 
 
-@app.task
+@app.durable_task
 async def sleeper(seconds: float) -> str:
     done.append("runs")
     await notify("before")
@@ -90,7 +90,7 @@ async def sleeper(seconds: float) -> str:
     return "rested"
 
 
-@app.task(runtime="asyncio")
+@app.durable_task(runtime="asyncio")
 async def sleeper_on_asyncio(seconds: float) -> str:
     return await sleeper(seconds)
 
@@ -113,7 +113,7 @@ def test_short_sleep_does_not_suspend(broker: MemoryBroker, seconds: float) -> N
     assert done == ["runs", "before", "after"]
 
 
-@app.task
+@app.durable_task
 def rests_for_days() -> None:
     sleep(timedelta(days=2))
 
@@ -124,7 +124,7 @@ def test_sleep_accepts_a_timedelta(broker: MemoryBroker) -> None:
     assert handle.status().ended_at - handle.status().created_at == pytest.approx(2 * 86_400, abs=1)
 
 
-@app.task
+@app.durable_task
 async def stubborn() -> str:
     try:
         await sleep(100)
@@ -133,7 +133,7 @@ async def stubborn() -> str:
     return "done"
 
 
-@app.task
+@app.durable_task
 def stubborn_in_a_thread() -> str:
     try:
         sleep(100)
@@ -148,12 +148,12 @@ def test_suspended_task_starts_no_further_step(broker: MemoryBroker, task: Any) 
     assert done == []
 
 
-@app.task
+@app.durable_task
 async def goes_on() -> str:
     return await _goes_on(trio.sleep)
 
 
-@app.task(runtime="asyncio")
+@app.durable_task(runtime="asyncio")
 async def goes_on_on_asyncio() -> str:
     return await _goes_on(asyncio.sleep)
 
@@ -182,18 +182,18 @@ def test_suspension_cancels_remaining_branches(broker: MemoryBroker, task: Any) 
 # ---- Waiting for tasks -------------------------------------------------------------------------------
 
 
-@app.task
+@app.durable_task
 async def awaits() -> list[Any]:
     done.append("runs")
     return [await add.task(1, 2), await slow.task(), await group(add.task(n, n) for n in range(3))]
 
 
-@app.task(runtime="asyncio")
+@app.durable_task(runtime="asyncio")
 async def awaits_on_asyncio() -> list[Any]:
     return await awaits()
 
 
-@app.task
+@app.durable_task
 def awaits_sync() -> list[Any]:
     done.append("runs")
     return [add.task(1, 2).result(), slow.task().result(), group(add.task(n, n) for n in range(3)).result()]
@@ -205,7 +205,7 @@ def test_awaited_tasks_are_submitted_once(broker: MemoryBroker, task: Any) -> No
     assert sorted(map(str, done)) == sorted(map(str, ["runs", "runs", "slow", "slow", (1, 2), (0, 0), (1, 1), (2, 2)]))
 
 
-@app.task(runtime="asyncio")
+@app.durable_task(runtime="asyncio")
 async def side_by_side() -> list[Any]:
     done.append("runs")
     return await asyncio.gather(*[wait_and_notify(n) for n in range(3)])
@@ -224,14 +224,14 @@ def test_branches_wait_concurrently(broker: MemoryBroker) -> None:
     assert [one for one in done if one != "runs"] == ["0", (0, 0), "1", (1, 0), "2", (2, 0)]
 
 
-@app.task
+@app.durable_task
 async def waits_for_handles() -> list[Any]:
     await notify("before")
     handle, members = await slow.asubmit(), await group(add.task(n, n) for n in range(3)).asubmit()
     return [await handle.aresult(), await members.aresults()]
 
 
-@app.task
+@app.durable_task
 def waits_for_handles_sync() -> list[Any]:
     notify_sync("before")
     handle, members = slow.submit(), group(add.task(n, n) for n in range(3)).submit()
@@ -254,7 +254,7 @@ def is_odd(number: int) -> int:
     raise ValueError(number)
 
 
-@app.task
+@app.durable_task
 async def goes_on_long_after() -> list[Any]:
     kept = await group((is_odd.task(n) for n in (1, 2)), failed="keep")
     members = await group(add.task(n, n) for n in range(3)).asubmit()
@@ -279,7 +279,7 @@ def test_task_without_steps_is_not_replayed_for_a_wait(broker: MemoryBroker) -> 
     assert done.count("runs") == 1
 
 
-@app.task
+@app.durable_task
 async def sees_failure() -> str:
     try:
         await fails.task()
@@ -302,7 +302,7 @@ async def flaky() -> str:
     return "works"
 
 
-@app.task
+@app.durable_task
 async def needs_flaky() -> str:
     done.append("runs")
     return f"{await add.task(1, 2)} {await flaky.task()}"
@@ -327,7 +327,7 @@ async def works_when_mended(name: str) -> str:
     return name
 
 
-@app.task(retry=Retry(max_attempts=2, backoff_base=1))
+@app.durable_task(retry=Retry(max_attempts=2, backoff_base=1))
 async def fails_by_its_own_error() -> str:
     try:
         return await works_when_mended.task("a")
@@ -335,7 +335,7 @@ async def fails_by_its_own_error() -> str:
         raise ValueError("no a") from error
 
 
-@app.task
+@app.durable_task
 async def fails_by_two() -> str:
     async with trio.open_nursery() as nursery:
         for name in ("a", "b"):
@@ -363,7 +363,7 @@ class SecondFailure(CrashInjector):
         return before < 2 <= self.count
 
 
-@app.task
+@app.durable_task
 def needs_flaky_sync() -> str:
     done.append("runs")
     return f"{add.task(1, 2).result()} {flaky.task().result()}"
@@ -386,7 +386,7 @@ def test_worker_crash_does_not_retry_the_failed_child(task: Any) -> None:
         assert handle.result(timeout=60) == "3 works"
 
 
-@app.task
+@app.durable_task
 async def gives_up() -> str:
     try:
         return await slow.task().aresult(timeout=20)
@@ -404,7 +404,7 @@ def test_wait_timeout_counts_from_the_first_run(broker: MemoryBroker) -> None:
     assert handle.status().ended_at - handle.status().created_at == pytest.approx(120, abs=2)
 
 
-@app.task
+@app.durable_task
 async def waits_for_at_most(seconds: float) -> str:
     return await slow.task().aresult(timeout=seconds)
 
@@ -420,7 +420,7 @@ async def fails_and_is_slow() -> None:
     await sleep(1_000)
 
 
-@app.task
+@app.durable_task
 async def gives_up_the_second_time() -> str:
     try:
         await fails_and_is_slow.task().aresult(timeout=50)
@@ -440,14 +440,14 @@ def test_wait_timeout_restarts_when_the_child_is_retried(broker: MemoryBroker) -
     assert handle.status().ended_at - handle.status().created_at == pytest.approx(250, abs=2)
 
 
-@app.task
+@app.durable_task
 async def has_a_limit() -> str:
     with trio.move_on_after(30):
         await slow.task()
     return "in time"
 
 
-@app.task(runtime="asyncio")
+@app.durable_task(runtime="asyncio")
 async def has_a_limit_on_asyncio() -> str:
     try:
         async with asyncio.timeout(30):
@@ -457,7 +457,7 @@ async def has_a_limit_on_asyncio() -> str:
     return "late"
 
 
-@app.task(runtime="asyncio")
+@app.durable_task(runtime="asyncio")
 async def waits_for_so_long() -> str:
     try:
         await asyncio.wait_for(slow.task(), 30)
@@ -466,7 +466,7 @@ async def waits_for_so_long() -> str:
     return "late"
 
 
-@app.task(runtime="asyncio")
+@app.durable_task(runtime="asyncio")
 async def has_a_limit_of_anyio() -> str:
     with anyio.move_on_after(30):
         await slow.task()
@@ -488,7 +488,7 @@ def test_long_wait_that_cannot_suspend_is_logged() -> None:
             assert len(logs) == (clock.now >= 60_000)
 
 
-@app.task
+@app.durable_task
 async def sleeps_for_so_long() -> str:
     with trio.move_on_after(10) as scope:
         await sleep(30)
@@ -507,7 +507,7 @@ async def calls_a_slow_service() -> None:
         await asyncio.sleep(300)
 
 
-@app.task(runtime="asyncio")
+@app.durable_task(runtime="asyncio")
 async def sleeps_during_a_step() -> str:
     _, rested = await asyncio.gather(step(key="slow")(calls_a_slow_service.function)(), sleeper(1_000))
     return str(rested)
@@ -556,7 +556,7 @@ def test_cancellation_reports_all_awaited_children() -> None:
     assert {*(id for id, _is_own in body[0]), *body[3]} == set(ids)
 
 
-@app.task
+@app.durable_task
 async def is_cancelled_while_it_submits() -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(slow.task().aresult)
@@ -570,7 +570,7 @@ def test_cancellation_cascades_to_children_being_submitted(broker: MemoryBroker)
     assert states == ["cancelled", "cancelled"]
 
 
-@app.task(runtime="asyncio", retry=Retry(max_attempts=1))
+@app.durable_task(runtime="asyncio", retry=Retry(max_attempts=1))
 async def fails_concurrently() -> None:
     async def fails() -> None:
         raise OSError
@@ -586,7 +586,7 @@ def test_failed_task_submits_nothing_more(broker: MemoryBroker) -> None:
     assert broker.client.list(type=add.name).tasks == []
 
 
-@app.task
+@app.durable_task
 async def awaits_what_others_do() -> str:
     return await slow.options(unique="slow").task()
 
@@ -599,7 +599,7 @@ def test_cancellation_does_not_cascade_to_unowned_tasks(broker: MemoryBroker) ->
     assert other.result(timeout=100) == "slow"
 
 
-@app.task
+@app.durable_task
 async def takes_what_names_others(**options: str) -> int:
     await notify("before")
     return await add.options(**options).task(1, 2)
@@ -613,7 +613,7 @@ def test_id_or_key_of_another_task_conflicts(broker: MemoryBroker, options: Any)
         handle.result(timeout=3_600)
 
 
-@app.task
+@app.durable_task
 async def takes_a_member_of_others(id: str) -> None:
     await notify("before")
     await group([add.options(id=id).task(1, 2), add.task(3, 4)], name="mine")
@@ -649,7 +649,7 @@ def test_resubmission_with_other_headers_is_a_duplicate(broker: MemoryBroker) ->
     assert takes_what_names_others.submit(id=id).result(timeout=100) == 3
 
 
-@app.task
+@app.durable_task
 async def submits() -> str:
     handle = await add.asubmit(1, 2)
     await notify("before")
@@ -681,7 +681,7 @@ def test_submission_in_flight_during_the_first_step_is_not_repeated(broker: Memo
     assert done == ["first", (1, 2)]
 
 
-@app.task
+@app.durable_task
 async def adds_to_its_group() -> int:
     await notify("before")
     await current().group.asubmit(add.task(1, 2))
@@ -698,7 +698,7 @@ def test_replay_does_not_extend_its_group_again(dies_at: int) -> None:
         assert group([adds_to_its_group.task()]).submit().results(timeout=200) == [0, 3]
 
 
-@app.task
+@app.durable_task
 async def submits_many(*, first: bool) -> list[Any]:
     """Submit a batch and workflows, either before or after the first step."""
     numbers = [1, 2]
@@ -714,7 +714,7 @@ async def submits_many(*, first: bool) -> list[Any]:
     return [*[one.id for one in (*many, *flow.steps, members)], await flow.aresult(), await members.aresults()]
 
 
-@app.task
+@app.durable_task
 def submits_many_sync(*, first: bool) -> list[Any]:
     if not first:
         notify_sync("before")

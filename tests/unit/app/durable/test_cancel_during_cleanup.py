@@ -13,7 +13,7 @@ KEY = Unique("visit")
 
 
 def build_saga(compensate, *, fails=False):
-    app = App(edition=2027)
+    app = App()
     release = app.task(name="release", retry=Retry(backoff_base=20, jitter=0))(lambda: compensate(app))
     book = step(name="book", undo=release)(lambda: None)
 

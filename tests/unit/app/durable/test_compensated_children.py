@@ -53,7 +53,7 @@ def onboard(body: str, is_final: bool = True) -> None:
 
 
 saga = app.durable_task(name="saga", wait_for_cleanup=True, retry=ONCE)(onboard)
-plain_saga = app.durable_task(name="plain_saga", retry=ONCE)(onboard)
+plain_saga = app.durable_task(name="plain_saga", wait_for_cleanup=False, retry=ONCE)(onboard)
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from tq import App, Fatal, NotInHandler, Retry, TaskFailed, WaitTimeout, current, first, sleep, step
 from tq.testing import crash_at_each_step, inline, memory_broker
 
-app = App()
+app = App(runtime="trio")
 calls: list[tuple[str, str]] = []
 
 
@@ -31,7 +31,7 @@ def mail() -> None:
     calls.append(("mail", current().id))
 
 
-@app.task(unique="customer")
+@app.durable_task(unique="customer")
 def subscription(period: int) -> int:
     bill()
     mail.submit()
@@ -44,7 +44,7 @@ def subscription(period: int) -> int:
     return period
 
 
-@app.task
+@app.durable_task
 async def on_trio(period: int, *, fails: bool = False) -> int:
     async def restart() -> None:
         on_trio.continue_as_new(period + 1)
@@ -63,7 +63,7 @@ async def on_trio(period: int, *, fails: bool = False) -> int:
     return period
 
 
-@app.task(runtime="asyncio")
+@app.durable_task(runtime="asyncio")
 async def on_asyncio(period: int) -> int:
     async def restart() -> None:
         await sleep(1)
@@ -144,6 +144,7 @@ def test_submission_that_duplicates_its_own_task_warns_once() -> None:
     assert sum("continue_as_new" in line.get("hint", "") for line in logs) == 1
 
 
+@pytest.mark.usefixtures("unchecked_histories")
 @pytest.mark.parametrize("decorator", ["task", "durable_task"])
 @pytest.mark.parametrize("use", ["submitted", "timed out", "lost a race", "lost a short race"])
 @pytest.mark.parametrize(("key", "states"), [(None, ["cancelled"] * 2), ("shared", ["waiting"])])
@@ -177,7 +178,7 @@ def test_promise_without_a_key_is_closed_with_its_run(
 
 def declare_loop(**options):
     """Declare a loop whose second run has the options, and whose third run fails or takes 40 seconds."""
-    app = App(edition=2027)
+    app = App(runtime="asyncio")
 
     @app.durable_task(name="loop", priority=10, timeout=50)
     async def loop(run: int, then: str) -> None:

@@ -12,9 +12,7 @@ from operator import methodcaller
 from pathlib import Path
 from types import MappingProxyType, SimpleNamespace
 from typing import Any
-from urllib.error import HTTPError
 
-import pydantic
 import pytest
 from requests.structures import CaseInsensitiveDict
 
@@ -216,43 +214,27 @@ LINE = f"Authorization: Bearer {TOKEN}"
         (ExceptionGroup("failed", [KeyError(1), ValueError(LINE)]), repr),
     ],
 )
-def test_masking_repeats_no_step_of_a_plain_task(error: Exception, observe: Callable[[Any], str]) -> None:
+def test_masking_repeats_no_step(error: Exception, observe: Callable[[Any], str]) -> None:
     reported = []
 
     @step(name="report")
     def report(text: str) -> None:
         reported.append(text)
 
-    first, _replayed = catch_around_step(error, then=lambda e: report(observe(e)), is_durable=False).copies
-    assert first is error
+    catch_around_step(error, then=lambda e: report(observe(e)))
     assert len(reported) == 1
     assert TOKEN not in reported[0]
-
-
-@pytest.mark.parametrize(
-    ("error", "observe"),
-    [
-        (RequestError(request=SimpleNamespace(url="/", line=LINE)), lambda e: e.request.url),
-        (ValueError(SimpleNamespace(url="/", line=LINE)), lambda e: e.args[0].url),
-        (HTTPError("/", 404, "", message_from_string("Set-Cookie: a=b"), None), lambda e: e.headers.get_content_type()),
-        (ServiceError(resp=Response({"set-cookie": TOKEN})), lambda e: (e.resp.status, list(copy.deepcopy(e.resp)))),
-    ],
-)
-def test_plain_task_keeps_the_attributes_of_a_masked_object(error: Exception, observe: Callable[[Any], object]) -> None:
-    expected = observe(error)
-    assert observe(catch_around_step(error, is_durable=False).copies[0]) == expected
 
 
 @pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
 def test_copy_of_masked_headers_keeps_edits_and_ignores_case(duplicate) -> None:
     error = ServiceError(headers=CaseInsensitiveDict({"Set-Cookie": f"id={TOKEN}", "X-Id": "7"}))
-    headers = catch_around_step(error, is_durable=False).copies[0].headers
+    headers = catch_around_step(error).copies[0].headers
     headers["X-Try"] = "1"
     assert duplicate(headers) == {"Set-Cookie": "***", "X-Id": "7", "X-Try": "1"}
     assert duplicate(headers)["x-id"] == "7"
 
 
-@pytest.mark.parametrize("is_durable", [True, False])
 @pytest.mark.parametrize(
     "edit",
     [
@@ -265,14 +247,14 @@ def test_copy_of_masked_headers_keeps_edits_and_ignores_case(duplicate) -> None:
     ],
     ids=repr,
 )
-def test_edit_of_headers_ignores_case_as_the_original_does(edit, is_durable) -> None:
+def test_edit_of_headers_ignores_case_as_the_original_does(edit) -> None:
     def observe(headers):
         edited = headers.copy()
         return edit(edited), edited.get("X-ID"), list(edited), headers["x-id"]
 
     error: Any = ServiceError(headers=CaseInsensitiveDict({"X-Id": "7", "Set-Cookie": f"id={TOKEN}"}))
     expected = observe(error.headers)
-    assert [observe(e.headers) for e in catch_around_step(error, is_durable=is_durable).copies] == [expected] * 2
+    assert [observe(e.headers) for e in catch_around_step(error).copies] == [expected] * 2
 
 
 def test_deleting_an_absent_header_of_a_message_does_nothing() -> None:
@@ -320,7 +302,7 @@ def test_object_that_lacks_an_attribute_is_not_stored(value) -> None:
 
 
 def test_fields_of_an_os_error_are_masked() -> None:
-    copies, history = catch_around_step(OSError(401, {"Authorization": TOKEN}), is_durable=False)
+    copies, history = catch_around_step(OSError(401, {"Authorization": TOKEN}))
     assert [str(each) for each in copies] == ["[Errno 401] {'Authorization': '***'}"] * 2
     assert TOKEN.encode() not in history
 
@@ -365,22 +347,6 @@ def test_error_keeps_its_class_if_both_an_attribute_and_its_message_are_replaced
 def test_new_instance_of_a_replacement_class_has_its_own_message() -> None:
     cls = type(round_trip(ConnectionLostError(connection=SimpleNamespace(host="db"))))
     assert str(cls(connection=SimpleNamespace(host="cache"))) == "lost cache"
-
-
-@pytest.mark.parametrize("is_nested", [False, True], ids=["raised", "nested"])
-@pytest.mark.parametrize("error", VALIDATION_ERRORS.values(), ids=VALIDATION_ERRORS)
-def test_validation_error_keeps_its_text_in_a_plain_task(error, is_nested) -> None:
-    replayed = catch_around_step(ValueError(error) if is_nested else error, is_durable=False).copies[1]
-    replayed = replayed.args[0] if is_nested else replayed
-    assert isinstance(replayed, pydantic.ValidationError)
-    assert (str(replayed), repr(replayed)) == (str(error), repr(error))
-    assert catch_around_step(replayed, is_durable=False).copies[1].error_count() == error.error_count()
-
-
-@pytest.mark.parametrize("name", ["wrong type", "constraints", "validator", "own type", "missing", "JSON", "date"])
-def test_validation_error_keeps_its_json_in_a_plain_task(name) -> None:
-    first, replayed = catch_around_step(VALIDATION_ERRORS[name], is_durable=False).copies
-    assert replayed.json() == first.json()
 
 
 def test_validation_error_of_a_durable_task_has_the_text_of_earlier_releases() -> None:

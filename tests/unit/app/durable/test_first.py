@@ -11,6 +11,8 @@ import pytest
 from tq import App, Fatal, InvalidRequest, InvalidState, TaskFailed, first, sleep
 from tq.testing import MemoryBroker, crash_at_each_step, memory_broker
 
+pytestmark = pytest.mark.usefixtures("unchecked_histories")  # The plain tasks stand for those of earlier releases.
+
 app = App()
 approval = app.promise("approval", bool)
 

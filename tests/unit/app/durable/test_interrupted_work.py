@@ -94,7 +94,7 @@ async def undo_inner(body: str) -> None:
 
 
 saga = app.durable_task(name="saga", wait_for_cleanup=True, retry=ONCE)(run)
-plain_saga = app.durable_task(name="plain_saga", retry=ONCE)(run)
+plain_saga = app.durable_task(name="plain_saga", wait_for_cleanup=False, retry=ONCE)(run)
 
 CANCELLED = {
     "step": create,

@@ -34,6 +34,8 @@ from tq import (
 from tq.app.durable.continue_as_new import find_ids
 from tq.testing import MemoryBroker, memory_broker
 
+pytestmark = pytest.mark.usefixtures("unchecked_histories")  # The plain tasks stand for those of earlier releases.
+
 DAY = 24 * 3600
 effects: list[Any] = []
 logs: list[Any] = []

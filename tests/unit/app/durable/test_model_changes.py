@@ -10,7 +10,8 @@ import attrs
 import pydantic
 import pytest
 
-from tq import App, JsonCodec, TaskFailed, sleep, step
+from tests.support.json_forms import json_codec
+from tq import App, TaskFailed, sleep, step
 from tq.testing import memory_broker
 
 Field = tuple[Any, dict[str, Any]] | None
@@ -60,7 +61,7 @@ def build_class(library: str, field: Field) -> Any:
 
 
 def build_app(library: str, cls: Any, callee: str, charged: list[int]) -> App:
-    app = App(runtime="asyncio", codec=JsonCodec(store_defaults=library == "store_defaults"))
+    app = App(runtime="asyncio", codec=json_codec(store_defaults=library == "store_defaults"))
 
     async def charge(order: Any) -> None:
         charged.append(order.number)

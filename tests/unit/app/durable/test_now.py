@@ -43,7 +43,7 @@ YEAR = timedelta(days=365)
 
 
 def test_replays_repeat_each_reading_of_the_clusters_clock() -> None:
-    app, runs = App(edition=2027), []
+    app, runs = App(), []
 
     @app.durable_task(name="job")
     def job() -> None:
@@ -63,7 +63,7 @@ def test_replays_repeat_each_reading_of_the_clusters_clock() -> None:
 
 @pytest.mark.parametrize("runtime", ["asyncio", "trio"])
 def test_loop_runs_for_ten_years(runtime: str) -> None:
-    app = App(edition=2027, runtime=runtime)
+    app = App(runtime=runtime)
 
     @step(name="read")
     async def read() -> datetime:
@@ -85,7 +85,7 @@ def test_loop_runs_for_ten_years(runtime: str) -> None:
 
 
 def test_plain_task_reads_the_virtual_clock_without_a_history() -> None:
-    app = App(edition=2027)
+    app = App()
 
     @app.task(name="job")
     async def job() -> list[datetime]:
@@ -125,7 +125,7 @@ def test_middleware_around_a_durable_task_stores_no_reading() -> None:
         def after(self, ctx, outcome) -> None:
             readings.append(now())
 
-    app = App(edition=2027, worker_middleware=[Audit()])
+    app = App(worker_middleware=[Audit()])
 
     @app.durable_task(name="job")
     def job() -> None:
@@ -139,7 +139,7 @@ def test_middleware_around_a_durable_task_stores_no_reading() -> None:
 
 
 def test_blocking_call_in_a_durable_coroutine_is_rejected() -> None:
-    app = App(edition=2027)
+    app = App()
 
     @app.durable_task(name="job", give_up_on=Exception)
     async def job() -> None:
@@ -164,7 +164,7 @@ def finish(app: App, *args: object):
 @pytest.mark.parametrize("sets_value", [False, True])
 @pytest.mark.parametrize("source", ["step", "child", "function"])
 def test_reading_in_a_handler_does_not_affect_the_retry(source: str, sets_value: bool, pause_on) -> None:
-    app, calls, ends = App(edition=2027), [], []
+    app, calls, ends = App(), [], []
     status = app.value("status", str)
 
     def charge() -> None:
@@ -203,7 +203,7 @@ def test_reading_in_a_handler_does_not_affect_the_retry(source: str, sets_value:
 @pytest.mark.parametrize("runtime", ["asyncio", "trio", "gather"])
 @pytest.mark.parametrize("failures", [2, 99])
 def test_readings_of_concurrent_handlers_do_not_affect_the_retry(runtime: str, failures: int) -> None:
-    app, calls = App(edition=2027, runtime=runtime.replace("gather", "asyncio")), []
+    app, calls = App(runtime=runtime.replace("gather", "asyncio")), []
 
     @step(name="charge")
     async def charge(seconds: int) -> None:
@@ -239,7 +239,7 @@ def test_readings_of_concurrent_handlers_do_not_affect_the_retry(runtime: str, f
 
 @pytest.mark.parametrize("is_step", [True, False])
 def test_reading_in_a_handler_is_kept_once_a_step_follows(is_step: bool) -> None:
-    app, reports = App(edition=2027), []
+    app, reports = App(), []
 
     def charge() -> None:
         raise ConnectionError
@@ -266,7 +266,7 @@ def test_reading_in_a_handler_is_kept_once_a_step_follows(is_step: bool) -> None
 @pytest.mark.parametrize("use", ["step", "running step", "submission", "child"])
 @pytest.mark.parametrize("suspends", [False, True])
 def test_time_that_another_branch_has_used_survives_retries(reader: str, use: str, suspends: bool) -> None:
-    app, read, used, ends = App(edition=2027), set(), [], []
+    app, read, used, ends = App(), set(), [], []
 
     @step(name="charge")
     async def charge() -> None:
@@ -311,7 +311,7 @@ def test_time_that_another_branch_has_used_survives_retries(reader: str, use: st
 @pytest.mark.parametrize("ending", [TimeoutError, partial(Snooze, 60)], ids=["failure", "snooze"])
 @pytest.mark.parametrize("sets_value", [False, True])
 def test_reading_in_a_handler_that_recovers_is_kept(ending, sets_value: bool) -> None:
-    app, calls, read = App(edition=2027), [], []
+    app, calls, read = App(), [], []
     status = app.value("status", str)
 
     @step(name="charge")
@@ -343,7 +343,7 @@ def test_reading_in_a_handler_that_recovers_is_kept(ending, sets_value: bool) ->
 def test_handler_that_raises_keeps_its_reading_unless_it_wraps_the_error(
     ending, has_cause: bool, is_step: bool
 ) -> None:
-    app, calls, read = App(edition=2027), [], []
+    app, calls, read = App(), [], []
 
     def charge() -> None:
         calls.append(None)
@@ -367,7 +367,7 @@ def test_handler_that_raises_keeps_its_reading_unless_it_wraps_the_error(
 
 
 def test_step_whose_handler_recovered_is_not_retried_with_another_branch() -> None:
-    app, calls = App(edition=2027), []
+    app, calls = App(), []
 
     @step(name="charge")
     async def charge(seconds: int) -> None:
@@ -391,7 +391,7 @@ def test_step_whose_handler_recovered_is_not_retried_with_another_branch() -> No
 
 
 def test_reading_after_a_handler_makes_the_error_final() -> None:
-    app, calls, read = App(edition=2027), [], []
+    app, calls, read = App(), [], []
 
     @step(name="charge")
     def charge() -> None:
@@ -412,7 +412,7 @@ def test_reading_after_a_handler_makes_the_error_final() -> None:
 
 @pytest.mark.parametrize("reads_in_thread", [False, True])
 def test_time_that_another_thread_has_used_survives_a_retry(reads_in_thread: bool) -> None:
-    app, used, ends = App(edition=2027), [], []
+    app, used, ends = App(), [], []
 
     def produce() -> datetime:
         try:
@@ -451,10 +451,9 @@ class Stamp(ClientMiddleware):
         now()
 
 
-@pytest.mark.parametrize("edition", [2026, 2027])
 @pytest.mark.parametrize("is_async", [False, True])
-def test_callbacks_can_read_the_clock(edition: int, is_async: bool) -> None:
-    app, seen, ends = App(edition=edition, middleware=[Stamp()]), [], []
+def test_callbacks_can_read_the_clock(is_async: bool) -> None:
+    app, seen, ends = App(middleware=[Stamp()]), [], []
     signal, value = app.signal("customer", Customer), app.value("customer", Customer)
     limit = app.limit("provider", concurrency=1)
 
@@ -496,7 +495,7 @@ def test_callbacks_can_read_the_clock(edition: int, is_async: bool) -> None:
 
 
 def test_reading_in_a_handler_survives_the_suspension_of_another_branch() -> None:
-    app = App(edition=2027)
+    app = App()
     signal = app.signal("reply", str)
 
     async def time_out() -> datetime:
@@ -515,7 +514,7 @@ def test_reading_in_a_handler_survives_the_suspension_of_another_branch() -> Non
 
 @pytest.mark.parametrize("failure", [ValueError, Snooze])
 def test_reading_in_a_handler_survives_an_unrelated_failure(failure) -> None:
-    app, readings = App(edition=2027), []
+    app, readings = App(), []
 
     @app.durable_task(name="job")
     def job(start: str) -> None:
@@ -543,7 +542,7 @@ class Offer(BaseModel):
 
 @pytest.mark.parametrize("source", ["signal", "race", "step", "child", "untyped handle"])
 def test_model_that_reads_the_clock_is_the_same_in_each_replay(source: str) -> None:
-    app, offers, expires = App(edition=2027), [], START + timedelta(seconds=30)
+    app, offers, expires = App(), [], START + timedelta(seconds=30)
     signal = app.signal("offer", Offer, invalid="skip")
 
     def make_offer() -> Offer:
@@ -593,7 +592,7 @@ def ticking_clock(monkeypatch) -> None:
     [*itertools.product(["untyped handle", "typed handle", "first"], [False, True]), ("signal", False)],
 )
 def test_default_time_of_an_outcome_is_the_same_in_each_replay(source: str, is_async: bool) -> None:
-    app, times = App(edition=2027), []
+    app, times = App(), []
     promise, signal = app.promise("decision", Decision), app.signal("decided", Decision)
     record = step(lambda at: None, name="record")
 
@@ -629,7 +628,7 @@ def test_default_time_of_an_outcome_is_the_same_in_each_replay(source: str, is_a
 
 
 def test_concurrent_results_each_get_the_time_of_their_own_record(monkeypatch) -> None:
-    app, runs, batches = App(edition=2027), [], itertools.count()
+    app, runs, batches = App(), [], itertools.count()
     promise, on_stored = app.promise("decision", Decision), StepLog._on_stored
     # The time of the latest batch is wrong for all earlier ones, which virtual time would hide.
     monkeypatch.setattr(StepLog, "_on_stored", lambda self, log_ms: on_stored(self, log_ms + next(batches)))
@@ -651,7 +650,7 @@ def test_concurrent_results_each_get_the_time_of_their_own_record(monkeypatch) -
 @pytest.mark.parametrize("options", [{"retry": Retry(max_attempts=1)}, {"give_up_on": TimeoutError}])
 def test_reading_is_not_reported_if_no_retry_follows(options, caplog, monkeypatch) -> None:
     monkeypatch.setattr(mistakes, "_FINAL_AFTER_READING", OnceLogger())
-    app = App(edition=2027)
+    app = App()
 
     @app.durable_task(name="job", **options)
     def job() -> None:
@@ -668,7 +667,7 @@ def test_reading_is_not_reported_if_no_retry_follows(options, caplog, monkeypatc
 
 
 def test_validator_rejects_a_result_that_is_read_too_late() -> None:
-    app, decisions = App(edition=2027), []
+    app, decisions = App(), []
     promise = app.promise("decision", Decision)
 
     @app.durable_task(name="job")
@@ -706,7 +705,7 @@ def raise_after_reading(ending: str, error: Exception) -> None:
 @pytest.mark.parametrize("ending", ["retry after", "from None", "snooze", "from error", "same error", "fatal", "none"])
 def test_reading_that_ends_a_steps_retries_is_reported_once(ending: str, caplog, monkeypatch) -> None:
     monkeypatch.setattr(mistakes, "_FINAL_AFTER_READING", OnceLogger())
-    app = App(edition=2027)
+    app = App()
 
     @step(name="send")
     def send() -> None:

@@ -39,7 +39,7 @@ class Shop:
         self._worker = self.broker.run(self.build(is_bad=is_bad))
 
     def build(self, *, is_bad: bool) -> App:
-        app, case, effects = App(edition=2027), self.case, self.effects
+        app, case, effects = App(), self.case, self.effects
         never = app.signal("never")
 
         def bug(*cases: str) -> None:
@@ -193,7 +193,7 @@ def test_callers_invalid_arguments_do_not_pause() -> None:
 
 def test_unfit_result_of_a_returned_workflow_pauses() -> None:
     def build(result: Any) -> App:
-        app = App(edition=2027)
+        app = App()
 
         @app.task(name="child")
         def child() -> Any:
@@ -255,7 +255,7 @@ def test_invalid_option_is_rejected() -> None:
 @pytest.mark.parametrize("pauses", [1, 2])
 @pytest.mark.parametrize(("outages", "expected"), [(1, "charged"), (2, "charged"), (3, "cancelled")])
 def test_step_has_all_of_its_tries_after_a_pause(pauses: int, outages: int, expected: str) -> None:
-    app = App(edition=2027)
+    app = App()
     errors = ([NameError] * 5 + [ConnectionError]) * pauses + [ConnectionError] * (outages - 1)
 
     @step(name="charge", retry=Retry(max_attempts=3))

@@ -15,7 +15,7 @@ from tq.worker.handlers import LoadedApp
 
 
 def build(shape: str, fix: str | None) -> App:
-    app = App(edition=2027)
+    app = App()
 
     @step(name="bill" if fix == "name" else "charge")
     async def charge(month: int, reference: str) -> None:

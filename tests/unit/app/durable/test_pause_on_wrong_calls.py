@@ -31,7 +31,7 @@ WRONG_CALLS = {
 
 def run(call: Any, **options: Any) -> Any:
     """Return the status of a task that makes the call and awaits its result."""
-    app = App(edition=2027)
+    app = App()
 
     @step(name="invoice")
     async def invoice(amount: int) -> None: ...

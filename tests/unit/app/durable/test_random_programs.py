@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.app.durable.random_programs.case import Case, Counts
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.usefixtures("unchecked_histories"), pytest.mark.slow]
 SCALE = 20 if os.environ.get("TQ_LONG") else 1
 VARIANTS = 12  # This many consecutive seeds cover each loop with each decorator.
 

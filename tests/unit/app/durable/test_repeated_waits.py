@@ -35,7 +35,7 @@ CASES = [
 
 @pytest.mark.parametrize(("name", "options", "use", "count", "warns"), CASES, ids=[case[0] for case in CASES])
 def test_second_wait_for_a_prepared_call(name, options, use, count, warns, caplog):
-    app, runs = App(edition=2027), []
+    app, runs = App(), []
 
     @app.task(name="ticket")
     def ticket() -> None:
@@ -59,7 +59,7 @@ def test_second_wait_for_a_prepared_call(name, options, use, count, warns, caplo
 
 
 def test_retry_does_not_count_as_a_second_wait(caplog):
-    app, attempts = App(edition=2027), []
+    app, attempts = App(), []
     call = app.promise("approval", bool).task()
 
     @step(name="pay")

@@ -302,7 +302,7 @@ def test_stored_result_that_no_longer_fits_names_its_step(is_durable: bool) -> N
 
     task = Deployment(is_durable=is_durable)
     task.completes(sell)
-    assert "work" in (task.pauses(new).describe() if is_durable else task.fails(new))
+    assert "work" in task.pauses(new).describe()
     assert task.completes(sell) == "charge"
 
 
@@ -620,7 +620,7 @@ def test_replayed_error_reports_attributes_that_were_not_stored(is_durable: bool
         raise AssertionError
 
     task = Deployment(is_durable=is_durable)
-    assert task.completes(handle) == [402, "reported" if is_durable else True]
+    assert task.completes(handle) == [402, "reported"]
     assert task.completes(handle) == [402, "reported"]
 
 
@@ -712,9 +712,10 @@ async def ship() -> None:
     raise Fatal("no courier")
 
 
+@pytest.mark.usefixtures("unchecked_histories")
 @both_decorators
 def test_history_lists_the_step_that_failed_the_task(is_durable: bool) -> None:
-    app = App()
+    app = App(runtime="trio")
 
     async def order() -> None:
         await work("charge")
@@ -731,8 +732,9 @@ def test_history_lists_the_step_that_failed_the_task(is_durable: bool) -> None:
     assert steps[1].error[1] == "no courier"
 
 
+@pytest.mark.usefixtures("unchecked_histories")
 def test_explain_reports_a_repeated_step_and_a_replayed_error() -> None:
-    app = App()
+    app = App(runtime="trio")
 
     @app.task(name="repeats")
     async def repeats() -> None:

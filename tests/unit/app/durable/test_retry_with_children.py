@@ -6,7 +6,7 @@ import trio
 from tq import App, TaskFailed, first, group, sleep
 from tq.testing import memory_broker
 
-app = App()
+app = App(runtime="trio")
 
 
 @app.durable_task

@@ -51,7 +51,7 @@ async def send(parcel: str) -> str:
     return parcel
 
 
-@app.task(retry=Retry(max_attempts=1))
+@app.durable_task(retry=Retry(max_attempts=1), wait_for_cleanup=False)
 async def sell(order: str) -> str:
     parcel = await pack(await charge(order))
     return await send(parcel)
@@ -141,7 +141,7 @@ async def show(rows: list[str]) -> int:
     return len(rows)
 
 
-@app.task
+@app.durable_task
 async def nightly(failed: str) -> int:
     load.submit("log")
     rows = await group((load.task(file) for file in ("a", "b")), failed=failed)

@@ -75,7 +75,7 @@ def test_full_history_fails_the_task_without_repeating_the_unstored_step(broker,
 def test_retry_lets_a_fixed_loop_leave_its_full_history(broker, monkeypatch, small, futile_retries):
     for name, value in small.items():
         monkeypatch.setattr(limits, name, value)
-    app, is_fixed = App(edition=2027), False
+    app, is_fixed = App(), False
     usage = app.signal("usage", int)
 
     @app.durable_task(name="meter")
@@ -105,7 +105,7 @@ def test_retry_lets_a_fixed_loop_leave_its_full_history(broker, monkeypatch, sma
 
 def test_cleanup_covers_the_records_in_the_reserve(broker, monkeypatch):
     monkeypatch.setattr(limits, "STEP_LOG_ROWS_MAX", 4)
-    app, undone = App(edition=2027), []
+    app, undone = App(), []
 
     @app.task(name="undo")
     def undo() -> None:
@@ -171,7 +171,7 @@ RECORD_KINDS = [
 @pytest.mark.parametrize("kind", RECORD_KINDS)
 def test_rejected_write_ends_the_task(broker, monkeypatch, kind, bad, is_first):
     monkeypatch.setattr(limits, "STEP_LOG_ROW_BYTES_MAX", 900)
-    app, twice = App(edition=2027), Retry(max_attempts=2)
+    app, twice = App(), Retry(max_attempts=2)
     value, signal = app.value("value", str), app.signal("signal", str)
     echo = app.task(name="echo")(lambda text: text)
 

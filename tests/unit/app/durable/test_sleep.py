@@ -11,6 +11,8 @@ import pytest
 from tq import App, Retry, TaskFailed, sleep, step
 from tq.testing import MemoryBroker, memory_broker
 
+pytestmark = pytest.mark.usefixtures("unchecked_histories")  # The plain tasks stand for those of earlier releases.
+
 HOUR = 3600
 
 

@@ -113,6 +113,7 @@ def test_order_of_a_list_matters():
     assert not first.matches(second)
 
 
+@pytest.mark.usefixtures("unchecked_histories")
 @all_codecs
 @pytest.mark.parametrize("is_durable", [True, False])
 def test_replay_repeats_no_call(orders, codec, is_durable):
@@ -149,7 +150,7 @@ def test_replay_repeats_no_call(orders, codec, is_durable):
 @all_codecs
 @pytest.mark.parametrize("has_undo", [False, True])
 def test_failed_step_keeps_its_id_and_its_compensation(orders, codec, has_undo):
-    app, ids, undone, runs = App(edition=2027, codec=codec), [], [], itertools.cycle(orders)
+    app, ids, undone, runs = App(codec=codec), [], [], itertools.cycle(orders)
 
     @app.task(name="refund")
     def refund(order: Order) -> None:
@@ -169,7 +170,7 @@ def test_failed_step_keeps_its_id_and_its_compensation(orders, codec, has_undo):
 
 
 def test_equal_calls_have_different_ids_if_their_orders_swap(orders):
-    app, ids = App(edition=2027), []
+    app, ids = App(), []
 
     @step(name="charge")
     def charge(order: Order) -> None:
@@ -188,7 +189,7 @@ def test_equal_calls_have_different_ids_if_their_orders_swap(orders):
 
 
 def test_model_can_gain_a_default(orders):
-    app, calls = App(edition=2027), []
+    app, calls = App(), []
     extended = create_model("Order", __base__=Order, note=(str, ""))
     runs = iter([orders[0], extended.model_construct(items=orders[1].items, note="")])
 
@@ -214,7 +215,7 @@ def test_model_can_gain_a_default(orders):
     indirect=["orders"],
 )
 def test_only_another_value_conflicts(orders, codec, request_name):
-    app = App(edition=2027, codec=codec)
+    app = App(codec=codec)
     signal, promise = app.signal("order", Order), app.promise("quote", Order)
 
     @app.task(name="ship")
@@ -236,7 +237,7 @@ def test_only_another_value_conflicts(orders, codec, request_name):
 
 
 def test_payload_is_sorted_only_where_the_broker_compares_it():
-    app, orders = App(edition=2027), [Order(items=WORDS), Order(items=WORDS[::-1])]
+    app, orders = App(), [Order(items=WORDS), Order(items=WORDS[::-1])]
 
     @app.cron("0 * * * *", name="first", args=orders[:1])
     @app.cron("0 * * * *", name="second", args=orders[1:])
@@ -252,7 +253,7 @@ def test_payload_is_sorted_only_where_the_broker_compares_it():
 @pytest.mark.parametrize("direction", [1, -1])
 def test_bytes_that_an_older_client_can_repeat_are_kept(monkeypatch, items, is_seed_fixed, direction):
     monkeypatch.setattr(set_order, "IS_SEED_FIXED", is_seed_fixed)
-    app, order = App(edition=2027), Order(items=items[::direction])
+    app, order = App(), Order(items=items[::direction])
     content_type, data = JsonCodec().encode(order, Order)
     signal = app.signal("order", Order)
 
@@ -269,7 +270,7 @@ def test_bytes_that_an_older_client_can_repeat_are_kept(monkeypatch, items, is_s
 
 
 def test_returned_workflow_has_one_digest():
-    @App(edition=2027).task(name="ship")
+    @App().task(name="ship")
     def ship(order: Order) -> None: ...
 
     assert len({returned._digest(ship.task(Order(items=words)).nodes) for words in (WORDS, WORDS[::-1])}) == 1

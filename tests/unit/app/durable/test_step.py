@@ -20,7 +20,7 @@ import structlog
 import trio
 import trio.testing
 
-from tests.unit.app.steps_rig import DurableTaskRig, Loop
+from tests.unit.app.steps_rig import DurableTaskRig, Loop, UncheckedRig
 from tq import current
 from tq.app.durable.fingerprints import Fingerprint
 from tq.app.durable.step import step
@@ -206,7 +206,7 @@ def test_steps_can_be_reordered(loop: Loop) -> None:
         await breaks_first("mail")
         return cents
 
-    runs = DurableTaskRig(sell, loop=loop)
+    runs = UncheckedRig(sell, loop=loop)
     failed(runs)
     assert runs.result() == [1, 2, 3]
     assert len(done) == 5
@@ -442,7 +442,7 @@ def test_handled_error_is_replayed(loop: Loop) -> None:
         await breaks_first("mail")
         return text
 
-    runs = DurableTaskRig(sell, loop=loop)
+    runs = UncheckedRig(sell, loop=loop)
     failed(runs)
     assert runs.result() == "declined with 7: 7 no money"
     assert done == [7, "declined with 7: 7 no money", "mail", "mail"]
@@ -473,7 +473,7 @@ def test_unhandled_error_is_not_recorded() -> None:
     async def sell() -> str:
         return await breaks_first("mail")
 
-    runs = DurableTaskRig(sell)
+    runs = UncheckedRig(sell)
     failed(runs)
     assert runs.rows == []
     assert runs.result() == "mail"
@@ -596,7 +596,7 @@ def test_nested_step_is_a_plain_call() -> None:
 
     runs = DurableTaskRig(sell)
     assert runs.result() == 1000
-    assert len(runs.rows) == 1
+    assert len(runs.steps) == 1
 
 
 @pytest.mark.parametrize("loop", ["trio", "asyncio"])
@@ -654,7 +654,7 @@ def test_leftover_branch_starts_no_step_after_the_task_ends() -> None:
     async def sell() -> None:
         await asyncio.gather(late(), breaks_first("now"))
 
-    runs = DurableTaskRig(sell, loop="asyncio")
+    runs = UncheckedRig(sell, loop="asyncio")
     failed(runs)
     assert done == ["now", "slow"]
     assert [step.name for step in runs.steps] == [slow.identity.name]
@@ -705,7 +705,7 @@ def test_progress_resets_the_attempt_count() -> None:
         await breaks_first("b")
         await breaks_first("c")
 
-    runs = DurableTaskRig(sell)
+    runs = UncheckedRig(sell)
     for _ in range(3):
         failed(runs)
     assert runs.run()[0] == COMPLETE
@@ -717,7 +717,7 @@ def test_changing_arguments_do_not_count_as_progress() -> None:
         await charge(str(uuid.uuid4()))
         raise OSError
 
-    runs = DurableTaskRig(sell)
+    runs = UncheckedRig(sell)
     for _ in range(4):
         failed(runs)
     assert not any(runs.progress_flags)
@@ -728,7 +728,7 @@ def test_unused_steps_are_logged() -> None:
         await charge(str(uuid.uuid4()))
         await breaks_first("mail")
 
-    runs = DurableTaskRig(sell)
+    runs = UncheckedRig(sell)
     failed(runs)
     with structlog.testing.capture_logs() as logs:
         runs.result()
@@ -742,7 +742,7 @@ def test_new_code_that_drops_a_step_still_makes_progress() -> None:
         await breaks_first("a")
         await breaks_first("b")
 
-    runs = DurableTaskRig(sell)
+    runs = UncheckedRig(sell)
     failed(runs)
     failed(runs)
     runs.result()

@@ -12,6 +12,8 @@ from tests.unit.app.starts import Starts
 from tq import App, Retry, Snooze, TaskFailed, current, sleep, step
 from tq.testing import cluster, memory_broker
 
+pytestmark = pytest.mark.usefixtures("unchecked_histories")  # The plain tasks stand for those of earlier releases.
+
 ONCE = Retry(max_attempts=1)
 each_decorator = pytest.mark.parametrize("decorator", ["task", "durable_task"])
 each_runtime = pytest.mark.parametrize("runtime", ["def", "trio", "asyncio"])

@@ -14,6 +14,8 @@ from tq import App, Fatal, Retry, TaskFailed, current, step
 from tq.errors import InvalidRequest
 from tq.testing import memory_broker
 
+pytestmark = pytest.mark.usefixtures("unchecked_histories")  # The plain tasks stand for those of earlier releases.
+
 ONCE = Retry(max_attempts=1)
 HOURLY = Retry(max_attempts=3, backoff_base=3_600, jitter=0)
 each_decorator = pytest.mark.parametrize("decorator", ["task", "durable_task"])

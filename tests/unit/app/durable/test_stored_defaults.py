@@ -70,7 +70,7 @@ def _forget_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def build(field: Any, source: str, codec: Any) -> App:
-    app = App(edition=2027, codec=codec)
+    app = App(codec=codec)
     quote = create_model("Quote", **({"cents": field} if field else {}))
     signal = app.signal("quote", list[quote])
 
@@ -139,8 +139,8 @@ def test_string_is_neither_stored_nor_logged(caplog, wrap: Any) -> None:
     assert "hunter" not in f"{stored} {notes} {caplog.text}"
 
 
-@pytest.mark.parametrize(("codec", "count"), [(JsonCodec(), 1), (JsonCodec(store_defaults=False), 0), (Wrapper(), 0)])
-def test_codec_can_turn_the_check_off(caplog, codec: Any, count: int) -> None:
+@pytest.mark.parametrize(("codec", "count"), [(JsonCodec(), 1), (Wrapper(), 0)])
+def test_custom_codec_is_not_checked(caplog, codec: Any, count: int) -> None:
     notes, _history, _result = deploy(caplog, PRICE, HIGHER_PRICE, codec=codec)
     assert len(notes) == count
 
@@ -155,7 +155,7 @@ def test_changed_default_in_an_argument_is_reported(caplog, change: str) -> None
 
 @pytest.mark.parametrize(("arguments", "count"), [((), 1), ((1000,), 0)])
 def test_changed_default_of_a_parameter_is_reported(caplog, arguments: tuple[int, ...], count: int) -> None:
-    old, new = App(edition=2027), App(edition=2027)
+    old, new = App(), App()
     bill = old.durable_task(name="bill")(lambda cents=1000: [sleep(60), None][1])
     new.durable_task(name="bill")(lambda cents=1200: [sleep(60), None][1])
     with memory_broker() as broker:
@@ -173,7 +173,7 @@ def test_changed_default_of_a_parameter_is_reported(caplog, arguments: tuple[int
     [*((case, False) for case in CONSUMABLE), *((case, True) for case in ("iterator", "generator", "in a tuple"))],
 )
 def test_check_leaves_a_default_unchanged(case: str, is_field: bool) -> None:
-    app, (hint, make, find) = App(edition=2027), CONSUMABLE[case]
+    app, (hint, make, find) = App(), CONSUMABLE[case]
     default = make(iter([1, 2, 3]))
     model = create_model("Job", pages=(hint, default if is_field else None))
 
@@ -188,7 +188,7 @@ def test_check_leaves_a_default_unchanged(case: str, is_field: bool) -> None:
 
 @pytest.mark.parametrize("case", ["service", "method", "in a list"])
 def test_check_creates_no_second_service(case: str) -> None:
-    app, created = App(edition=2027), []
+    app, created = App(), []
 
     @dataclass
     class Mailer:

@@ -54,7 +54,7 @@ async def charge(order: str, cents: int = 500) -> str:
     return f"receipt of {order}"
 
 
-@app.task(retry=Retry(max_attempts=1))
+@app.durable_task(retry=Retry(max_attempts=1), wait_for_cleanup=False)
 async def sell(*orders: str, ends: str = "") -> None:
     for order in orders:
         await charge(order)
@@ -128,7 +128,7 @@ async def mails(fatal: bool) -> None:
     await mail.task(fatal)
 
 
-@app.task(retry=Retry(max_attempts=5))
+@app.durable_task(retry=Retry(max_attempts=5))
 async def sell_by_mail(fatal: bool, deep: bool) -> None:
     await charge("a")
     await (mails if deep else mail).task(fatal)
@@ -161,7 +161,7 @@ async def make(fails: str) -> Any:
     return await made(fails)
 
 
-@app.task(retry=Retry(max_attempts=5))
+@app.durable_task(retry=Retry(max_attempts=5))
 async def sell_badly(fails: str, place: str) -> Any:
     await charge("a")
     if place == "task":
@@ -239,7 +239,7 @@ async def unbook(hotel: str) -> None:
     done.append(("unbooked", hotel, current().step_id))
 
 
-@app.task
+@app.durable_task
 async def travel(*hotels: str, ends: str) -> None:
     undone = book.options(undo=unbook)
     await undone.task(hotels[0])
@@ -348,7 +348,7 @@ def test_step_with_undo_that_receives_a_resource_reports_the_remedy(how):
 
 @pytest.mark.parametrize(("is_refunded", "status"), [(True, "complete"), (False, "failed")])
 def test_hook_with_a_worker_key_reads_whether_a_compensation_failed(is_refunded, status):
-    app, statuses = App(edition=2027), []
+    app, statuses = App(), []
 
     @app.task(name="pay_back")
     def pay_back() -> None:

@@ -44,7 +44,7 @@ def test_call_keeps_its_step_id(before, after, library, position, is_finished):
 
         union = functools.reduce(operator.or_, [classes[name] for name in members.split()])
         charge.__annotations__ = {"method": annotate(union), "return": None}
-        charge_step, app = step(name="charge")(charge), App(edition=2027)
+        charge_step, app = step(name="charge")(charge), App()
 
         @app.durable_task(name="pay", retry=Retry(backoff_base=100, jitter=0))
         def pay() -> None:

@@ -146,7 +146,7 @@ def test_result_of_the_wrong_type_raises_after_five_minutes(broker: MemoryBroker
     assert (handle.result(timeout=60), calls) == (7, ["ask again"])
 
 
-@app.task
+@app.durable_task
 def plain() -> int:
     try:
         return number.receive()

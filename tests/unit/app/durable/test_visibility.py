@@ -16,6 +16,8 @@ from tq.client.operations import steps as client_steps
 from tq.testing import inline, memory_broker
 from tq.util.warn_once import OnceLogger
 
+pytestmark = pytest.mark.usefixtures("unchecked_histories")  # The plain tasks stand for those of earlier releases.
+
 HOURLY = Retry(max_attempts=3, backoff_base=3_600, factor=1, jitter=0)
 
 

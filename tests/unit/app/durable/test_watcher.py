@@ -15,6 +15,8 @@ import trio
 from tq import App, Retry, WaitTimeout, as_completed, current, sleep, step
 from tq.testing import MemoryBroker, cluster, memory_broker
 
+pytestmark = pytest.mark.usefixtures("unchecked_histories")  # The plain tasks stand for those of earlier releases.
+
 DAY = 24 * 3600
 events: list[Any] = []
 
@@ -22,7 +24,7 @@ events: list[Any] = []
 @pytest.fixture
 def app() -> App:
     events.clear()
-    return App()
+    return App(runtime="trio")
 
 
 @pytest.fixture(params=["task", "durable_task"])
@@ -222,7 +224,7 @@ def test_long_sleep_waits_for_a_busy_branch(app: App, runtime: Any, busy_s: int)
         await anyio.sleep(busy_s)
         await note("polled")
 
-    @app.task(name="both", runtime=runtime)
+    @app.durable_task(name="both", runtime=runtime)
     async def both() -> None:
         async with anyio.create_task_group() as group:
             group.start_soon(poll_then_note)

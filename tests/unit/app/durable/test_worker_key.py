@@ -148,7 +148,7 @@ def test_refusal_names_a_role(broker):
 
 @pytest.mark.parametrize(("queues", "warnings"), [(["shop"], 1), (["shop", "default"], 0), ([], 0)])
 def test_worker_warns_if_its_key_cannot_publish_a_queue(broker, queues, warnings):
-    shop = App(publish_options=True)
+    shop = App()
     shop.task(name="ship", queue="shop")(total.function)
     worker = broker.run(shop, api_key=broker.client.create_key("shop", "worker", queues=queues).key)
     broker.advance(1)

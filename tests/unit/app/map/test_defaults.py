@@ -28,7 +28,7 @@ def _in_empty_directory(tmp_path, monkeypatch):
 
 
 def run(function, *, codec=None, items=("a",), **kwargs):
-    app = App(edition=2027, codec=codec)
+    app = App(codec=codec)
     task = app.task(name="task")(function)
     with inline(app):
         return task.map(items, store="a.db", kwargs=kwargs)
@@ -70,7 +70,7 @@ def test_function_receives_its_own_default(case):
 
 
 def test_resource_is_injected():
-    app = App(edition=2027)
+    app = App()
     app.resource(name="client")(lambda: "connection")
     task = app.task(name="task")(lambda text, client=resource(): client)
     with inline(app):
@@ -125,7 +125,7 @@ def test_outdated_worker_receives_the_current_default(is_decorated, outdated, cu
         def function(text: str, model: Any = default) -> str:
             return repr(model)
 
-        app = App(edition=2027)
+        app = App()
         wrapper = functools.wraps(function)(lambda *args, **kwargs: function(*args, **kwargs))
         return app, app.task(name="task")(wrapper if is_decorated else function)
 

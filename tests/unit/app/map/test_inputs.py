@@ -45,7 +45,7 @@ VECTORS = [
 
 
 def encoder_of(function, **kwargs):
-    return InputEncoder(App(edition=2027).task(name="task")(function), kwargs)
+    return InputEncoder(App().task(name="task")(function), kwargs)
 
 
 def key_of(hint, value):

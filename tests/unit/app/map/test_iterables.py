@@ -21,7 +21,7 @@ from sqlalchemy.orm import Session
 from tq import App, InvalidRequest
 from tq.testing import inline
 
-app = App(edition=2027)
+app = App()
 QUERY = "SELECT 1 AS a, 2 AS columns UNION SELECT 3, 4"
 ROWS = [[1, 2], [3, 4]]
 FRAME = pd.DataFrame(ROWS, columns=["a", "b"])

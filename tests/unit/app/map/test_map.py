@@ -30,7 +30,7 @@ from tq.app.map.backlog import HOLD_S, Backlog
 from tq.app.map.results_file import ResultsFile
 from tq.testing import cluster, inline, memory_broker
 
-app, paid = App(edition=2027), []
+app, paid = App(runtime="asyncio"), []
 TEXTS = [f"text {number}" for number in range(60)]
 
 
@@ -209,7 +209,7 @@ def test_invalid_call_runs_nothing(broker, call):
 
 @pytest.mark.parametrize(("default", "is_reported"), [({"model": "a"}, False), ({"model": "a", "schema": int}, True)])
 def test_default_that_cannot_be_compared_is_reported(default, is_reported, caplog):
-    own = App(edition=2027)
+    own = App()
     task = own.task(name="task")(lambda text, settings=default: text)
     with inline(own):
         task.map(["a", "b"], store="a.db")
@@ -332,7 +332,7 @@ def test_chunk_does_not_ask_about_the_earlier_failures(broker, dead_address):
 
 @pytest.mark.parametrize("has_finished", [False, True])
 def test_call_that_an_operator_has_retried_is_not_repeated(has_finished):
-    own, outcomes = App(edition=2027), [Fatal("down"), "a"]
+    own, outcomes = App(), [Fatal("down"), "a"]
 
     @own.task(name="recovering")
     def recovering(text: str) -> str:

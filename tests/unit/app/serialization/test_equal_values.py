@@ -19,6 +19,7 @@ from django.utils.datastructures import MultiValueDict
 from pydantic import BaseModel, Field
 from starlette.datastructures import QueryParams
 
+from tests.support.json_forms import json_codec
 from tq import App, InvalidRequest, JsonCodec, Retry, TaskFailed, sleep, step
 from tq.app.definition import TaskCall
 from tq.app.durable.fingerprints import Fingerprinter
@@ -115,14 +116,16 @@ EQUAL_VALUES = [
 
 @pytest.mark.parametrize(("value", "hint", "standard"), EQUAL_VALUES, ids=lambda each: type(each).__name__)
 def test_equal_value_is_written_like_the_standard_one(value, hint, standard):
-    codec = JsonCodec(store_defaults=True)
+    codec = JsonCodec()
     assert encode_coercing(codec, value, hint) == codec.encode(standard, hint)
 
 
 @pytest.mark.parametrize("store_defaults", [False, True])
 def test_generated_default_is_converted_in_a_copy(store_defaults):
     event = Event()
-    assert json.loads(encode_coercing(JsonCodec(store_defaults=store_defaults), event, Event)[1])["id"] == str(event.id)
+    assert json.loads(encode_coercing(json_codec(store_defaults=store_defaults), event, Event)[1])["id"] == str(
+        event.id
+    )
     assert (type(event.id), event.model_fields_set) == (LibraryId, set())
 
 
@@ -216,7 +219,7 @@ def test_key_of_an_accepted_model_ignores_the_equal_value():
 
     def child(job: Job) -> None: ...
 
-    numbers, codec = iter(range(100)), JsonCodec(store_defaults=True)
+    numbers, codec = iter(range(100)), JsonCodec()
     call = TaskCall(App(codec=codec).task(child).definition, (Job(),), {})
     fingerprinter = Fingerprinter()
     fingerprinter.add_call(call)

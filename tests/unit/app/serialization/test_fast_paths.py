@@ -5,8 +5,9 @@ import json
 
 import pytest
 
+from tests.support.json_forms import json_codec
 from tests.unit.app.serialization.random_values import random_case
-from tq import InvalidRequest, JsonCodec
+from tq import InvalidRequest
 from tq.app.serialization import converters, layouts, model_defaults, pydantic_models, typed_json, unchanged
 from tq.app.serialization.nested_values import replace_children
 
@@ -16,7 +17,7 @@ SEEDS = range(120)
 def encode_all(cases):
     outcomes = []
     for (hint, values), is_on in itertools.product(cases, (False, True)):
-        codec = JsonCodec(store_defaults=is_on, tag_unions=is_on)
+        codec = json_codec(store_defaults=is_on, tag_unions=is_on)
         for value in values:
             try:
                 outcomes.append(codec.encode(value, hint)[1])

@@ -1,4 +1,4 @@
-"""Tests of ``JsonCodec(store_defaults=...)``."""
+"""A model's generated defaults are stored, and values that were stored without them keep their keys."""
 
 from __future__ import annotations
 
@@ -13,11 +13,8 @@ from uuid import UUID, uuid4
 import pytest
 from pydantic import BaseModel, Field, RootModel, SecretStr, create_model, model_validator
 
+from tests.support.json_forms import json_codec
 from tq import App, Codec, Conflict, InvalidRequest, JsonCodec, Retry, group, sleep, step
-from tq.app.definition import TaskCall
-from tq.app.durable.fingerprints import Fingerprinter
-from tq.app.identity import identify_value
-from tq.errors import ConfigError
 from tq.model import step_record
 from tq.testing import assert_replays, memory_broker
 
@@ -113,7 +110,7 @@ FORMS: dict[str, tuple[Callable[[], BaseModel], Any]] = {
 def test_written_fields(make: Callable[[], BaseModel], expected: Any) -> None:
     model = make()
     set_before = model.model_dump_json(exclude_unset=True)
-    content_type, data = JsonCodec(store_defaults=True).encode(model, type(model))
+    content_type, data = json_codec(store_defaults=True).encode(model, type(model))
     AMBIENT["tenant"] = "public"
     restored = JsonCodec().decode(data, content_type, type(model))
     assert json.loads(data) == expected == restored.model_dump(mode="json", exclude_unset=True, by_alias=True)
@@ -124,52 +121,14 @@ def test_written_fields(make: Callable[[], BaseModel], expected: Any) -> None:
 def test_generated_default_that_cannot_be_sent_is_rejected() -> None:
     cls = create_model("Login", password=(SecretStr, Field(default_factory=lambda: SecretStr("a"))))
     with pytest.raises(InvalidRequest, match="password"):
-        JsonCodec(store_defaults=True).encode(cls(), cls)
-
-
-def test_option_must_be_a_boolean() -> None:
-    with pytest.raises(ConfigError, match="store_defaults"):
-        JsonCodec(store_defaults="false")  # type: ignore[arg-type]
-
-
-@pytest.mark.parametrize("store_defaults", [None, False, True])
-@pytest.mark.parametrize(
-    ("factory", "default", "is_affected"),
-    [
-        (lambda: "acme", 0, True),
-        (lambda: uuid4().hex, None, True),
-        (lambda: uuid4().hex, 0, False),
-        (list, None, False),
-    ],
-)
-def test_affected_model_is_reported_once(
-    factory: Any, default: Any, is_affected: bool, store_defaults: bool | None, caplog: pytest.LogCaptureFixture
-) -> None:
-    inner: Any = create_model("Inner", generated=(Any, Field(default_factory=factory)), constant=(Any, default))
-    outer = create_model("Outer", items=(list[inner], ...))
-    for _ in range(2):
-        JsonCodec(store_defaults=store_defaults).encode(outer(items=[inner()]), outer)
-    assert ["Inner" in message for message in caplog.messages] == [True] * (is_affected and store_defaults is None)
-
-
-def test_computing_a_key_does_not_warn(caplog: pytest.LogCaptureFixture) -> None:
-    cls = create_model("Fresh", __base__=Order)
-
-    def child(order: Any) -> None: ...
-
-    child.__annotations__["order"] = cls
-    fingerprinter = Fingerprinter()
-    fingerprinter.add_call(TaskCall(App().task(child).definition, (cls(),), {}))
-    fingerprinter.finish(b"".join)
-    assert identify_value(cls(), cls).full == {}
-    assert not caplog.messages
+        JsonCodec().encode(cls(), cls)
 
 
 class Wrapping:
     """A custom codec that adds a prefix to the JSON."""
 
     def __init__(self, *, store_defaults: bool) -> None:
-        self.json = JsonCodec(store_defaults=store_defaults)
+        self.json = json_codec(store_defaults=store_defaults)
 
     def prefix(self) -> bytes:
         return bytes(4)
@@ -189,7 +148,7 @@ class Randomized(Wrapping):
         return next(self.nonces).to_bytes(4)
 
 
-CODECS = pytest.mark.parametrize("make_codec", [JsonCodec, Wrapping, Randomized])
+CODECS = pytest.mark.parametrize("make_codec", [json_codec, Wrapping, Randomized])
 
 
 class Shop:
@@ -244,7 +203,7 @@ def test_stored_model_outlives_its_generated_default(make_codec: Any) -> None:
 
 @CODECS
 @pytest.mark.parametrize("before", [False, True])
-def test_option_can_change_while_a_task_is_suspended(make_codec: Any, before: bool) -> None:
+def test_form_can_change_while_a_task_is_suspended(make_codec: Any, before: bool) -> None:
     old, new = (Shop(make_codec(store_defaults=each), makes_own_order=True) for each in (before, not before))
     with memory_broker() as broker:
         worker = broker.run(old.app)
@@ -258,8 +217,8 @@ def test_option_can_change_while_a_task_is_suspended(make_codec: Any, before: bo
     assert_replays(old.app, history)
 
 
-@pytest.mark.parametrize("make_codec", [JsonCodec, Wrapping])
-def test_keys_and_child_ids_do_not_depend_on_the_option(make_codec: Any) -> None:
+@pytest.mark.parametrize("make_codec", [json_codec, Wrapping])
+def test_keys_and_child_ids_do_not_depend_on_the_form(make_codec: Any) -> None:
     def record(store_defaults: bool) -> set[tuple[bytes, ...]]:
         shop = Shop(make_codec(store_defaults=store_defaults), makes_own_order=True)
         with memory_broker() as broker:
@@ -287,8 +246,8 @@ def test_generated_values_count_for_idempotency(make_codec: Any, before: bool) -
             new.child.options(idempotency_key="b").submit(Order())
 
 
-def test_task_can_submit_a_model_that_needs_the_option() -> None:
-    app, sent = App(codec=JsonCodec(store_defaults=True)), Sloppy()
+def test_task_can_submit_a_model_that_has_no_key_form() -> None:
+    app, sent = App(), Sloppy()
 
     @app.task
     def child(model: Sloppy) -> UUID:

@@ -13,6 +13,7 @@ from uuid import UUID
 
 import pytest
 
+from tests.support.json_forms import json_codec
 from tests.unit.app.shapes import ORDER, Cat, Colour, Dog, Email, Item, Level, Node, Order, Page, Point, UserId, Where
 from tq.app.serialization.codecs import JsonCodec
 
@@ -123,7 +124,7 @@ STORED_VALUES: list[tuple[Any, Any, str]] = [
 @pytest.mark.parametrize(("hint", "value", "text"), STORED_VALUES, ids=lambda part: str(part)[:40])
 def test_format_is_unchanged(hint: Any, value: Any, text: str) -> None:
     codec = JsonCodec()
-    assert codec.encode(value, hint) == ("application/json", text.encode())
+    assert json_codec().encode(value, hint) == ("application/json", text.encode())
     back = codec.decode(text.encode(), "application/json", hint)
     if isinstance(value, (list, tuple)) and type(back) in (list, tuple):
         assert list(back) == list(value)

@@ -1,4 +1,4 @@
-"""Tests of ``JsonCodec(tag_unions=...)``."""
+"""A union's member keeps its class, and values that were stored without tags keep their meaning and their keys."""
 
 import dataclasses
 import enum
@@ -14,13 +14,13 @@ import attrs
 import pytest
 from pydantic import AfterValidator, ConfigDict, Field, create_model
 
+from tests.support.json_forms import json_codec
 from tq import App, Conflict, InvalidRequest, JsonCodec, Retry, group, sleep, step
-from tq.errors import ConfigError
 from tq.model import step_record
 from tq.testing import assert_replays, memory_broker
 
-TAGGING = JsonCodec(tag_unions=True)
-RELEASED = JsonCodec(tag_unions=False)
+TAGGING = JsonCodec()
+RELEASED = json_codec(tag_unions=False)
 
 
 def literal(name):
@@ -150,7 +150,7 @@ def unreadable_literal(name, base=enum.Enum, **config):
 @pytest.mark.parametrize("options", [{}, {"base": enum.StrEnum, "use_enum_values": True}], ids=["enum", "its value"])
 def test_literal_that_does_not_read_back_is_left_out(options, store_defaults):
     created, deleted = (unreadable_literal(name, **options) for name in ("Created", "Deleted"))
-    codec = JsonCodec(store_defaults=store_defaults, tag_unions=True)
+    codec = json_codec(store_defaults=store_defaults, tag_unions=True)
     assert transfer(created(), created, created, writer=codec) == created()
     assert transfer(created(), created | deleted, deleted | created, writer=codec) == created()
 
@@ -184,21 +184,6 @@ def test_literal_is_written_inside_a_model_without_changing_the_original():
     assert not event.model_fields_set
 
 
-@pytest.mark.parametrize("tag_unions", [None, False, True])
-@pytest.mark.parametrize("other_field", ["form", "address"])
-def test_classes_that_accept_the_same_json_are_reported_once(tag_unions, other_field, caplog):
-    name = f"Event{tag_unions}{other_field}"
-    first, second = create_model(name, form=(int, ...)), create_model("Other", **{other_field: (int, ...)})
-    for _ in range(2):
-        JsonCodec(tag_unions=tag_unions).encode(first(form=7), first | second)
-    assert [name in message for message in caplog.messages] == [True] * (tag_unions is None and other_field == "form")
-
-
-def test_option_must_be_a_boolean():
-    with pytest.raises(ConfigError, match="tag_unions"):
-        JsonCodec(tag_unions="false")
-
-
 # ---- Tasks -------------------------------------------------------------------------------------------
 
 
@@ -206,7 +191,7 @@ class Wrapping:
     """A custom codec that adds a prefix to the JSON."""
 
     def __init__(self, **options):
-        self.json = JsonCodec(**options)
+        self.json = json_codec(**options)
 
     def prefix(self):
         return bytes(4)
@@ -226,7 +211,7 @@ class Randomized(Wrapping):
         return next(self.nonces).to_bytes(4)
 
 
-EVERY_CODEC = pytest.mark.parametrize("make_codec", [JsonCodec, Wrapping, Randomized])
+EVERY_CODEC = pytest.mark.parametrize("make_codec", [json_codec, Wrapping, Randomized])
 SOME_STYLES = pytest.mark.parametrize("style", ["model", "model with a Literal", "dataclass"])
 
 
@@ -270,7 +255,7 @@ class Shop:
 @EVERY_CODEC
 @SOME_STYLES
 @pytest.mark.parametrize("before", [False, True])
-def test_option_can_change_while_a_task_is_suspended(make_codec, style, before):
+def test_form_can_change_while_a_task_is_suspended(make_codec, style, before):
     created, deleted = map(STYLES[style], ("Created", "Deleted"))
     old, new = (
         Shop(make_codec(store_defaults=each, tag_unions=each), created | deleted, deleted(form=7))
@@ -293,7 +278,7 @@ def test_stored_step_result_and_signal_keep_their_class_across_a_deploy(style):
     created, deleted, archived = map(STYLES[style], ("Created", "Deleted", "Archived"))
 
     def declare(hint):
-        app = App(codec=JsonCodec(tag_unions=True))
+        app = App()
         happened = app.signal("happened", hint)
 
         @step(name="load")
@@ -320,7 +305,7 @@ def test_stored_step_result_and_signal_keep_their_class_across_a_deploy(style):
         assert handle.result(1_000) == ["Created"] * 3
 
 
-@pytest.mark.parametrize("make_codec", [JsonCodec, Wrapping])
+@pytest.mark.parametrize("make_codec", [json_codec, Wrapping])
 @SOME_STYLES
 def test_keys_and_child_ids_do_not_depend_on_the_option(make_codec, style):
     created, deleted = map(STYLES[style], ("Created", "Deleted"))
@@ -368,7 +353,7 @@ def test_idempotency_key_matches_a_model_whose_literal_does_not_read_back():
 
 def test_child_id_does_not_depend_on_the_tags_of_dict_keys():
     def find_child_id(tag_unions):
-        app = App(codec=JsonCodec(tag_unions=tag_unions))
+        app = App(codec=json_codec(tag_unions=tag_unions))
 
         @app.task(name="count")
         def count(totals: dict[Colour | Mood, int]) -> None: ...
@@ -382,11 +367,6 @@ def test_child_id_does_not_depend_on_the_tags_of_dict_keys():
             return parent.options(id=str(UUID(int=1))).submit().result(60)
 
     assert find_child_id(True) == find_child_id(False)
-
-
-@pytest.mark.parametrize(("edition", "tag_unions"), [(None, None), (2027, True)])
-def test_edition_selects_the_option(edition, tag_unions):
-    assert App(edition=edition).codec.tag_unions is tag_unions
 
 
 @pytest.mark.parametrize("style", ["model", "model with an alias", "dataclass"])

@@ -238,7 +238,7 @@ def outcome_names(answers: list[Any]) -> list[str]:
 
 
 def test_member_that_never_ran_is_kept_as_an_error(broker: MemoryBroker) -> None:
-    late = half.options(delay=60)
+    late = half.options(queue="unserved")
     calls = [half.task(2), half.task(3), late.options(deadline=1).task(4), late.options(expires_in=1).task(6)]
     expected = ["1", "ValueError", "DeadlinePassed", "TaskExpired"]
     flow = group(calls, failed="keep")

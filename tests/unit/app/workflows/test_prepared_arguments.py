@@ -2,12 +2,11 @@
 
 import json
 import pickle
-import threading
 from collections import deque
 from dataclasses import dataclass
 
 import pytest
-from pydantic import BaseModel, PrivateAttr
+from pydantic import BaseModel
 
 from tq import App, group
 from tq.contrib import celery
@@ -23,13 +22,16 @@ class Model(BaseModel):
     rows: list[int]
 
 
-class Locked(Model):
-    _lock: object = PrivateAttr(default_factory=threading.Lock)
+class Attributes(dict):
+    __getattr__ = dict.__getitem__
 
 
 class Opaque:
     def __init__(self, rows):
         self.rows = rows
+
+    def __deepcopy__(self, memo):
+        raise TypeError("cannot be copied")
 
 
 class PickleCodec:
@@ -44,10 +46,10 @@ VALUES = {  # The type, an empty value, and a function that returns the value's 
     "list": (list[int], list, lambda value: value),
     "deque": (deque[int], deque, lambda value: value),
     "nested": (dict[str, tuple[list[int]]], lambda: {"rows": ([],)}, lambda value: value["rows"][0]),
+    "dict with attributes": (dict[str, list[int]], lambda: Attributes(rows=[]), lambda value: value["rows"]),
     "dataclass": (Batch, lambda: Batch([]), lambda value: value.rows),
     "model": (Model, lambda: Model(rows=[]), lambda value: value.rows),
-    "uncopyable": (Locked, lambda: Locked(rows=[]), lambda value: value.rows),
-    "custom codec": (Opaque, lambda: Opaque([]), lambda value: value.rows),
+    "uncopyable, with a custom codec": (Opaque, lambda: Opaque([]), lambda value: value.rows),
 }
 
 
@@ -97,8 +99,7 @@ def test_each_call_receives_its_own_arguments(kind, route):
     assert sorted(stored) == [[0], [1], [2]]
 
 
-@pytest.mark.parametrize("option", ["unique", "idempotency_key"])
-def test_keys_are_computed_from_the_arguments_of_the_call(option):
+def test_keys_are_computed_from_the_arguments_of_the_call():
     app, stored = App(), []
 
     @app.task
@@ -109,7 +110,7 @@ def test_keys_are_computed_from_the_arguments_of_the_call(option):
         broker.run(app)
         batch = Batch([])
         calls = [store.task(each) for each in reuse(batch, batch.rows)]
-        group(call.options(**{option: lambda batch: str(batch.rows)}) for call in calls).submit().result(timeout=60)
+        group(call.options(unique=lambda batch: str(batch.rows)) for call in calls).submit().result(timeout=60)
     assert sorted(stored) == [[0], [1], [2]]
 
 

@@ -30,7 +30,7 @@ RETRIES = {
 @contextmanager
 def failed(shape, *, is_returned, broken, purged):
     """Yield a rig and the handle of a workflow that has failed. Nothing is broken any more."""
-    rig = SimpleNamespace(app=App(edition=2027), runs=[], broken=broken)
+    rig = SimpleNamespace(app=App(), runs=[], broken=broken)
 
     @rig.app.task(name="work")
     def work(number: int) -> int:

@@ -25,19 +25,16 @@ class FailOnce(ClientMiddleware):
 
 
 @pytest.mark.parametrize(
-    ("edition", "has_new_user", "selects_in_step", "is_repeated"),
+    ("has_new_user", "selects_in_step", "is_repeated"),
     [
-        (2027, True, False, True),
-        (2027, False, False, False),
-        (2027, True, True, False),
-        (2026, True, False, True),
-        (2026, False, False, True),
-        (2026, True, True, False),
+        (True, False, True),
+        (False, False, False),
+        (True, True, False),
     ],
 )
-def test_repeat_is_reported(monkeypatch, caplog, edition, has_new_user, selects_in_step, is_repeated):
+def test_repeat_is_reported(monkeypatch, caplog, has_new_user, selects_in_step, is_repeated):
     monkeypatch.setattr(limits, "BATCH_TASKS_MAX", 3)
-    app, sent, audiences = App(edition=edition), [], iter([USERS, [*USERS, 10] if has_new_user else USERS])
+    app, sent, audiences = App(), [], iter([USERS, [*USERS, 10] if has_new_user else USERS])
     send = app.task(name="send")(lambda user: sent.append(user))
 
     def query() -> list[int]:

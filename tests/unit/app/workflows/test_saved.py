@@ -27,9 +27,8 @@ from tq.store.tables import Table
 from tq.testing import memory_broker
 from tq.verdicts import Stopped
 
-EDITIONS = [2026, 2027]
 IMAGES = ["a", "b", "c"]
-importable_app = App()
+importable_app = App(runtime="trio")
 
 
 @importable_app.task
@@ -57,9 +56,9 @@ SHAPES = {
 
 
 @contextmanager
-def shop(build, edition=2027, **plan_options):
+def shop(build, **plan_options):
     """Yield a rig whose task ``plan`` returns ``build(rig)``. Steps run only once ``finish`` starts their worker."""
-    app = App(edition=edition)
+    app = App(runtime="asyncio")
     rig = SimpleNamespace(app=app, calls=[], broken=set(), slow=set(), plans=0)
 
     def step(name: str) -> str:
@@ -104,10 +103,9 @@ def count_workflow_rows(rig):
 
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("way", ["submitted", "returned"])
-@pytest.mark.parametrize("edition", EDITIONS)
-def test_cancelled_workflow_starts_nothing_and_resumes_in_full(shape, way, edition):
+def test_cancelled_workflow_starts_nothing_and_resumes_in_full(shape, way):
     build, result, calls = SHAPES[shape]
-    with shop(build, edition) as rig:
+    with shop(build) as rig:
         workflow = start(rig, build, way)
         assert workflow.cancel(wait=60) == "cancelled"
         finish(rig)
@@ -144,10 +142,9 @@ def test_retry_repeats_only_the_failed_part(way):
             workflow.retry()
 
 
-@pytest.mark.parametrize("edition", EDITIONS)
-def test_retried_task_is_cancelled_with_its_workflow(edition):
+def test_retried_task_is_cancelled_with_its_workflow():
     build, _result, _calls = SHAPES["chord"]
-    with shop(build, edition) as rig:
+    with shop(build) as rig:
         rig.broken = {"b"}
         handle = rig.plan.submit()
         finish(rig)
@@ -435,10 +432,9 @@ def test_retry_after_an_interrupted_last_step_leaves_a_withdrawn_member_cancelle
         assert (handle.result(), rig.calls) == ("report", ["a"])
 
 
-@pytest.mark.parametrize("edition", EDITIONS)
 @pytest.mark.parametrize("is_durable", [False, True])
-def test_returned_workflow_waits_for_the_unique_key_of_a_stopping_step(edition, is_durable):
-    app, published = App(edition=edition), []
+def test_returned_workflow_waits_for_the_unique_key_of_a_stopping_step(is_durable):
+    app, published = App(runtime="asyncio"), []
 
     @app.task(unique="intro", runtime="trio")
     async def intro() -> None:

@@ -158,7 +158,7 @@ def test_failure_is_raised_and_passed_to_the_error_handler(broker: MemoryBroker)
 
 @pytest.mark.parametrize("limit", ["deadline", "expires_in"])
 def test_error_handler_runs_for_a_task_that_never_started(broker: MemoryBroker, limit: Any) -> None:
-    late = ping.options(delay=60, **{limit: 1}).task()
+    late = ping.options(queue="unserved", **{limit: 1}).task()
     handle = late.on_failure(refund, "visa").submit()
     broker.run_until_done()
     (rescue,) = [info for info in broker.client.list().tasks if info.type.endswith("refund")]

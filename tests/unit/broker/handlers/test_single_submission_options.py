@@ -25,7 +25,7 @@ HIDDEN_ID = 100
 
 
 def build_app(**options_by_type: dict[str, Any]) -> tuple[App, dict[str, Any]]:
-    app = App(edition=2027)
+    app = App()
 
     def send(tenant: str) -> None: ...
 

@@ -46,7 +46,7 @@ def test_other_workers_attempt_times_out_punctually_during_the_grace_period():
 
 @pytest.mark.parametrize("is_step", [False, True])
 def test_restarted_broker_rejects_partial_results(is_step):
-    app = App()
+    app = App(runtime="trio")
 
     async def count_pages() -> str:
         if current().attempt > 1:
@@ -69,7 +69,7 @@ def test_restarted_broker_rejects_partial_results(is_step):
 
 
 def test_restarted_broker_accepts_a_result_that_was_ready_in_time():
-    app = App()
+    app = App(runtime="trio")
 
     @app.task(name="charge", timeout=6, retry=Retry(max_attempts=1))
     async def charge() -> str:

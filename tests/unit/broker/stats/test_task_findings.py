@@ -11,7 +11,7 @@ from tq.testing import memory_broker
 
 def test_large_search_is_reused_and_becomes_a_metric(monkeypatch):
     monkeypatch.setattr(task_findings, "TASKS_PER_PAGE", 1)
-    app = App(edition=2027)
+    app = App()
 
     @app.durable_task(name="bill", pause_on=KeyError)
     def bill(account: str) -> None:

@@ -216,7 +216,6 @@ def test_task_outside_its_declared_queue_is_reported() -> None:
         broker.client.submit("bill")
         broker.advance(600)
         result = run(broker.client, "doctor")
-    assert "publish_options" in result.stdout
     assert "billing" in result.stdout
 
 

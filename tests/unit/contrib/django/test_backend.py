@@ -197,23 +197,8 @@ def test_enqueue_on_commit_waits_for_the_transaction(broker: MemoryBroker) -> No
         result = on_commit.enqueue(1)
         with pytest.raises(exceptions.TaskResultDoesNotExist):
             result.refresh()
-        assert len(broker.client.list(type=add.enqueue(1).task.module_path).tasks) == 1, "the default is at once"
     result.refresh()
     assert result.status == base.TaskResultStatus.READY
-
-
-@pytest.mark.parametrize(("choice", "warnings"), [(None, 1), (False, 0), (True, 0)])
-def test_enqueue_in_a_transaction_warns_once_unless_configured(
-    broker: MemoryBroker, caplog: pytest.LogCaptureFixture, choice: bool | None, warnings: int
-) -> None:
-    backend = TqBackend(f"warns-{choice}", {"OPTIONS": {} if choice is None else {"enqueue_on_commit": choice}})
-    broker.use(backend.app)
-    backend.enqueue(add, [1], {})
-    assert "enqueue_on_commit" not in caplog.text
-    with transaction.atomic():
-        backend.enqueue(add, [1], {})
-        backend.enqueue(add, [2], {})
-    assert caplog.text.count("enqueue_on_commit") == warnings
 
 
 def test_enqueue_on_commit_returns_the_existing_duplicate_outside_a_transaction(broker: MemoryBroker) -> None:
@@ -226,8 +211,8 @@ def test_settings_are_validated(broker: MemoryBroker) -> None:
         ({"broker": "127.0.0.1:1"}, "Did you mean 'brokers'"),
         ({"task": {"timeout": -1}}, "timeout"),
         ({"task": {"queue": "mail"}}, "has no option 'queue'"),
-        ({"tag_unions": True}, "JsonCodec"),
-        ({"wait_for_cleanup": True}, "durable_task"),
+        ({"edition": 2026}, "Upgrading"),
+        ({"publish_options": False}, "Upgrading"),
     ]:
         with pytest.raises(ImproperlyConfigured, match=reason):
             TqBackend("wrong", {"OPTIONS": wrong})

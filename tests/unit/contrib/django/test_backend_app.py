@@ -274,7 +274,7 @@ def test_key_function_receives_the_arguments_that_it_names_or_else_the_call(brok
 
 def test_schedule_runs_a_django_task() -> None:
     own = TqBackend("scheduled", {}).app
-    assert own.cron("0 2 * * *", args=[7])(remind) is remind
+    assert own.cron("0 2 * * *", args=[7], tz="UTC")(remind) is remind
     backends = TASKS | {"scheduled": {"BACKEND": "tq.contrib.django.TqBackend"}}
     with override_settings(TASKS=backends), memory_broker() as broker:
         broker.run(own)
@@ -303,8 +303,8 @@ def tidy() -> None: ...
 def test_worker_warns_about_options_above_a_schedule(caplog, monkeypatch) -> None:
     monkeypatch.setenv("TQ_DJANGO_WORKER", "")
     own = TqBackend("misordered", {}).app
-    own.cron("@daily", args=[1])(remind)
-    options(timeout=5)(own.cron("@daily")(tidy))
+    own.cron("@daily", tz="UTC", args=[1])(remind)
+    options(timeout=5)(own.cron("@daily", tz="UTC")(tidy))
     own.adjust_worker_settings(SimpleNamespace(name="worker"))
     assert [record.args for record in caplog.records if "@app.cron" in record.msg] == [(tidy.module_path,)]
 
@@ -422,7 +422,7 @@ def test_codec_encodes_arguments_and_results() -> None:
 
 
 def test_published_options_apply_to_other_submitters() -> None:
-    with with_options(publish_options=True), memory_broker() as broker:
+    with with_options(), memory_broker() as broker:
         broker.run(app)
         assert broker.client.get(submit_from_another_version(broker, end, "normally").id).attempts_max == 2
 
@@ -447,8 +447,8 @@ def test_django_task_stores_its_log(broker: MemoryBroker) -> None:
     assert [line.partition("shop: ")[2] for line in handle.log() if "shop: " in line] == ["order 7"]
 
 
-@pytest.mark.parametrize(("given", "executor"), [({}, "async"), ({"runtime": "asyncio"}, "asyncio")])
-def test_asyncio_is_a_setting(given: dict[str, Any], executor: str) -> None:
+@pytest.mark.parametrize(("given", "executor"), [({}, "asyncio"), ({"runtime": "trio"}, "async")])
+def test_runtime_is_a_setting(given: dict[str, Any], executor: str) -> None:
     own = TqBackend(executor, {"OPTIONS": given}).app
 
     @own.task
@@ -457,9 +457,9 @@ def test_asyncio_is_a_setting(given: dict[str, Any], executor: str) -> None:
     assert own.handlers.get(fetch.name).executor == executor
 
 
-def test_submit_is_immediate_by_default(broker: MemoryBroker) -> None:
+def test_submit_is_immediate_without_submit_on_commit(broker: MemoryBroker) -> None:
     assert app is framework.default_task_backend.app
-    with with_options(enqueue_on_commit=True), transaction.atomic():
+    with with_options(submit_on_commit=False), transaction.atomic():
         assert ship.submit(1).result() is None
 
 

@@ -35,29 +35,27 @@ ROUTES = {
 
 @contextmanager
 def site(*middleware, **options):
-    options |= {"brokers": "127.0.0.1:1", "enqueue_on_commit": True, "submit_on_commit": True, "middleware": middleware}
+    options |= {"brokers": "127.0.0.1:1", "middleware": middleware}
     with override_settings(TASKS=TASKS | {"default": BACKEND | {"OPTIONS": options}}), memory_broker() as broker:
         broker.use(framework.task_backends["default"].app)
         yield broker
     connection.close()
 
 
-@pytest.mark.parametrize("edition", [2026, 2027])
 @pytest.mark.parametrize("route", ROUTES)
-def test_middleware_runs_once_in_the_context_of_the_call(route, edition):
+def test_middleware_runs_once_in_the_context_of_the_call(route):
     recorder = Recorder()
-    with site(SendTenant(), recorder, edition=edition) as broker:
+    with site(SendTenant(), recorder) as broker:
         with transaction.atomic():
             with tenant("acme"):
                 ROUTES[route]()
-            has_run = edition == 2027 or route == "submit_on_commit"
-            assert (len(recorder.before), broker.client.list().tasks) == (has_run, [])
+            assert (len(recorder.before), broker.client.list().tasks) == (1, [])
         (task,) = broker.client.list().tasks
         assert (broker.client.get(task.id).headers["tenant"], len(recorder.before)) == ("acme", 1)
 
 
 def test_after_submit_finds_the_state_of_its_own_before_submit():
-    with site(SendTenant(), spans := Spans(), edition=2027):
+    with site(SendTenant(), spans := Spans()):
         with transaction.atomic():
             on_commit(report).submit()
             invoice.enqueue()
@@ -65,33 +63,13 @@ def test_after_submit_finds_the_state_of_its_own_before_submit():
         assert (spans.ended, spans.tokens, SPAN.get()) == ([report.name, invoice.module_path], {}, None)
 
 
-@pytest.mark.parametrize("route", ["enqueue", "on_commit"])
-def test_without_the_edition_middleware_sees_no_open_transaction_and_no_call_that_rolls_back(route):
-    seen = []
-
-    class Meter(ClientMiddleware):
-        def before_submit(self, spec):
-            seen.append((TENANT.get(), connection.in_atomic_block))
-            return spec
-
-    with site(Meter(), edition=2026):
-        for is_rolled_back in (True, False):
-            with transaction.atomic():
-                with tenant("acme"):
-                    ROUTES[route]()
-                ROUTES[route]()
-                transaction.set_rollback(is_rolled_back)
-    assert seen == [("acme", False), ("public", False)]
-
-
-@pytest.mark.parametrize("edition", [2026, 2027])
-def test_a_context_variable_of_an_unpaired_hook_stays_with_the_caller(edition):
+def test_a_context_variable_of_an_unpaired_hook_stays_with_the_caller():
     class Correlation(ClientMiddleware):
         def before_submit(self, spec):
             TENANT.set(TENANT.get() + "!")
             return spec
 
-    with site(Correlation(), edition=edition), tenant("acme"):
+    with site(Correlation()), tenant("acme"):
         with transaction.atomic():
             on_commit(report).submit()
         assert TENANT.get() == "acme!"
@@ -105,7 +83,7 @@ def test_a_rejection_is_raised_after_the_commit():
             transaction.on_commit(lambda: committed.append(True))
             on_commit(report.options(tags=["reject"]), robust=False).submit()
 
-    with site(SendTenant(), edition=2027) as broker:
+    with site(SendTenant()) as broker:
         with pytest.raises(Fatal):
             view()
         assert (committed, broker.client.list().tasks) == ([True], [])
@@ -117,7 +95,7 @@ def test_a_database_error_in_middleware_does_not_roll_back_silently():
             with transaction.atomic(savepoint=False):  # `Model.save` marks the transaction in the same way.
                 raise IntegrityError
 
-    with site(Failing(), edition=2027), pytest.raises(InvalidState, match="broken"), transaction.atomic():
+    with site(Failing()), pytest.raises(InvalidState, match="broken"), transaction.atomic():
         on_commit(report).submit()
 
 
@@ -130,7 +108,7 @@ class Guard(ClientMiddleware):
 
 @pytest.mark.parametrize("route", ["enqueue", "on_commit"])
 def test_middleware_that_forbids_an_open_transaction_decides_after_the_commit(route):
-    with site(Guard(), SendTenant(), edition=2027) as broker:
+    with site(Guard(), SendTenant()) as broker:
         with transaction.atomic():
             for name in ("suspended", "acme"):
                 with tenant(name):
@@ -142,7 +120,7 @@ def test_middleware_that_forbids_an_open_transaction_decides_after_the_commit(ro
 def test_only_a_committed_task_has_a_send_span(has_request_span):
     exporter, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
-    with site(TracingClient(provider), edition=2027) as broker:
+    with site(TracingClient(provider)) as broker:
         for is_rolled_back in (True, False):
             with transaction.atomic():
                 if has_request_span:
@@ -158,7 +136,7 @@ def test_only_a_committed_task_has_a_send_span(has_request_span):
 
 @pytest.mark.parametrize("route", ["on_commit", "submit_on_commit"])
 def test_a_repeat_after_the_commit_is_a_duplicate(route, caplog):
-    with site(TracingClient(TracerProvider()), RequestId(), SendTenant(), edition=2027) as broker:
+    with site(TracingClient(TracerProvider()), RequestId(), SendTenant()) as broker:
         for name, error_count in (("acme", 0), ("acme", 0), ("globex", 1)):
             with transaction.atomic(), tenant(name):
                 ROUTES[route](idempotency_key="key")
@@ -191,7 +169,7 @@ def test_an_undo_that_on_commit_ignores_is_reported(caplog):
 def test_repeat_after_an_edited_policy_is_a_duplicate(route, middleware, caplog):
     earlier_app = App()
     earlier_report = earlier_app.durable_task(name=report.name, timeout=30)(lambda: None)
-    with site(*middleware, edition=2027) as broker:
+    with site(*middleware) as broker:
         with earlier_app.use(broker.new_client(middleware=middleware)):
             earlier_report.options(idempotency_key="k").submit()
         with transaction.atomic():

@@ -1,7 +1,6 @@
 """Tests are warned about real brokers, and a reloading worker watches the files that Django caches."""
 
-import warnings
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -11,10 +10,11 @@ from django.test import override_settings
 from django.test.utils import setup_test_environment, teardown_test_environment
 
 from tests.unit.contrib.django_site import BACKEND
-from tq import BrokerUnavailable, group
-from tq.contrib.django import app, on_commit, real_brokers
+from tq import group
+from tq.contrib.django import app, on_commit
 from tq.contrib.django.framework import framework
 from tq.contrib.django.watched_files import TemplateWatch, list_templates, list_translations
+from tq.errors import ConfigError
 from tq.testing import inline
 
 
@@ -49,10 +49,7 @@ def django_test():
     options = {
         "brokers": "127.0.0.1:1",
         "unreachable_timeout": 0.01,
-        "enqueue_on_commit": True,
-        "submit_on_commit": True,
     }
-    real_brokers._WARNED.clear()
     setup_test_environment()
     with override_settings(TASKS={"default": BACKEND | {"OPTIONS": options}}):
         yield
@@ -62,18 +59,15 @@ def django_test():
 
 @pytest.mark.parametrize("is_inline", [False, True])
 @pytest.mark.parametrize("method", SUBMISSIONS)
-def test_only_a_submission_that_leaves_the_test_warns(django_test, recwarn, method, is_inline):
+def test_only_a_submission_that_leaves_the_test_is_rejected(django_test, caplog, method, is_inline):
+    errors = []
     with inline(app) if is_inline else nullcontext():
-        for _ in range(2):
-            with suppress(BrokerUnavailable):
-                SUBMISSIONS[method]()
-    assert sum("inline" in str(each.message) for each in recwarn) == (0 if is_inline or method == "rollback" else 1)
-
-
-def test_warning_is_logged_if_warnings_are_errors(django_test, caplog):
-    with warnings.catch_warnings(action="error", category=RuntimeWarning), pytest.raises(BrokerUnavailable):
-        reindex.submit()
-    assert "inline" in caplog.text
+        try:
+            SUBMISSIONS[method]()
+        except ConfigError as error:
+            errors.append(error)
+    errors += [record.exc_info[1] for record in caplog.records if record.exc_info]  # Django logs a hook's error.
+    assert [type(error) for error in errors] == [ConfigError] * (not is_inline and method != "rollback")
 
 
 def test_templates_and_translations_are_watched_but_data_is_not(tmp_path, monkeypatch):

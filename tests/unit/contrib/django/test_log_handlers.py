@@ -13,9 +13,8 @@ from django.test import override_settings
 from tests.unit.contrib.django_site import BACKEND
 from tq import BrokerUnavailable, Client
 from tq.client import notices
-from tq.contrib.django import app, backend, on_commit
+from tq.contrib.django import app, on_commit
 from tq.contrib.django.framework import framework
-from tq.testing import memory_broker
 
 OFFLINE = {"brokers": "127.0.0.1:1", "unreachable_timeout": 0.01}
 RECORDS_MAX = 10
@@ -77,14 +76,6 @@ def test_failed_submission_is_reported_once(method, block, is_queued, capfd, mon
             QueueListener(records, handler, respect_handler_level=True).handle(records.get())
     assert handler.loggers == ([] if block is nullcontext else ["tq.contrib.django", "django.db.backends.base"])
     assert capfd.readouterr().err.count(__name__) == len(handler.loggers)  # The handler's own tasks were lost too.
-
-
-def test_warning_about_a_transaction_causes_one_task():
-    backend._EARLY_ENQUEUES._reported.clear()
-    with memory_broker() as broker, installed(Submitting(mail.enqueue)), transaction.atomic():
-        broker.use(app)
-        mail.enqueue()
-        assert len(broker.client.list().tasks) == 2
 
 
 @pytest.mark.parametrize("is_shared", [True, False])

@@ -122,7 +122,7 @@ def test_ordered_task_that_bypasses_the_outbox_is_reported_once(broker: MemoryBr
     [("awaited", True), ("raced", True), *itertools.product(["returned", "submitted"], [False, True])],
 )
 def test_only_a_submission_that_can_join_a_transaction_is_reported(broker, caplog, route: str, is_durable) -> None:
-    own_app = App(edition=2027)
+    own_app = App()
     child = own_app.task(name=f"{route}.{is_durable}", order_key="ticket")(lambda: None)
     routes = {
         "awaited": lambda: child.task().result(),

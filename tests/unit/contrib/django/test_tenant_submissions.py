@@ -73,8 +73,8 @@ ROUTES = {
 
 
 @contextmanager
-def site(middleware, edition=2027, **options):
-    options |= {"brokers": "127.0.0.1:1", "middleware": [middleware], "edition": edition, "enqueue_on_commit": False}
+def site(middleware, **options):
+    options |= {"brokers": "127.0.0.1:1", "middleware": [middleware], "enqueue_on_commit": False}
     with override_settings(TASKS=TASKS | {"default": BACKEND | {"OPTIONS": options}}):
         yield framework.task_backends["default"].app
 
@@ -110,9 +110,7 @@ def test_middleware_sees_the_tenant_of_the_coroutine_or_else_that_of_its_queries
 
 
 @pytest.mark.parametrize("route", ["asubmit", "aenqueue"])
-@pytest.mark.parametrize(
-    ("edition", "surroundings"), [(2026, nullcontext), (2027, nullcontext), (2027, in_test_broker)]
-)
+@pytest.mark.parametrize("surroundings", [nullcontext, in_test_broker])
 @pytest.mark.parametrize(
     ("is_inherited", "is_installed", "of_queries", "expected"),
     [
@@ -124,7 +122,7 @@ def test_middleware_sees_the_tenant_of_the_coroutine_or_else_that_of_its_queries
     ],
 )
 def test_a_request_does_not_get_the_tenant_of_an_inherited_connection(
-    is_inherited, is_installed, of_queries, expected, edition, surroundings, route, monkeypatch
+    is_inherited, is_installed, of_queries, expected, surroundings, route, monkeypatch
 ):
     if not is_installed:  # Earlier tests have made this thread look like one of asgiref's.
         monkeypatch.delattr(SyncToAsync.threadlocal, "main_event_loop", raising=False)
@@ -138,17 +136,17 @@ def test_a_request_does_not_get_the_tenant_of_an_inherited_connection(
             await sync_to_async(select)(of_queries)
             return await observe(route, "acme")
 
-    with site(Observer(), edition), surroundings():
+    with site(Observer()), surroundings():
         assert asyncio.run(request()) == expected
 
 
-def test_without_the_edition_middleware_gets_the_tenant_and_can_still_query():
+def test_middleware_gets_the_tenant_and_can_still_query():
     def query():
         connection.cursor().execute("SELECT 1")
         connection.close()
         return connection.schema_name
 
-    with site(Observer(query), edition=2026):
+    with site(Observer(query)):
         assert asyncio.run(observe("asubmit", "acme")) == "acme"
 
 
@@ -166,7 +164,7 @@ def test_middleware_sees_the_active_time_zone():
         with timezone.override("Asia/Tokyo"):
             return await observe("asubmit")
 
-    with site(Observer(timezone.get_current_timezone_name), edition=2026):
+    with site(Observer(timezone.get_current_timezone_name)):
         assert asyncio.run(view()) == "Asia/Tokyo"
 
 

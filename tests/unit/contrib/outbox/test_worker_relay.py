@@ -152,7 +152,7 @@ def test_only_the_flag_starts_a_relay(url, monkeypatch):
 
 def test_repeat_with_other_volatile_headers_is_delivered(url, broker, connection, monkeypatch):
     monkeypatch.setattr(worker_relay, "Client", broker.new_client)
-    shop = App(edition=2027, middleware=[RequestId()])
+    shop = App(middleware=[RequestId()])
     notify = shop.task(name="notify")(lambda: None).options(idempotency_key="order:7")
     broker.use(shop)
     for _ in range(2):

@@ -90,7 +90,7 @@ def test_tool_can_wait_for_a_promise() -> None:
 
     agent.tool_plain(book)
 
-    @app.task(runtime="asyncio")
+    @app.durable_task(runtime="asyncio")
     async def answer(question: str) -> str:
         return str((await agent.run(question)).output)
 

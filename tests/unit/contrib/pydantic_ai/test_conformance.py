@@ -48,7 +48,7 @@ class Engine:
         return await trio.to_thread.run_sync(self._thread.submit(self._recover, run.id, after).result)
 
     def _run(self, agent: Agent[None, str], prompt: str) -> EngineRun:
-        self._app = app = App()
+        self._app = app = App(runtime="trio")
 
         @app.durable_task(runtime="asyncio")
         async def answer() -> None:

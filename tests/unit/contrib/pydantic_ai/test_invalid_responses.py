@@ -16,7 +16,10 @@ from tq import App, Retry, sleep
 from tq.contrib.pydantic_ai import Steps
 from tq.testing import memory_broker
 
-pytestmark = pytest.mark.parametrize("decorator", ["task", "durable_task"])
+pytestmark = [
+    pytest.mark.usefixtures("unchecked_histories"),
+    pytest.mark.parametrize("decorator", ["task", "durable_task"]),
+]
 
 
 def run(decorator: str, responses: list[str], *, is_handled: bool = False) -> tuple[Any, str, list[str]]:

@@ -34,6 +34,8 @@ from tq import App, Retry, TaskFailed, current, sleep, step
 from tq.contrib.pydantic_ai import Steps
 from tq.testing import crash_at_each_step, memory_broker
 
+pytestmark = pytest.mark.usefixtures("unchecked_histories")  # The plain tasks stand for those of earlier releases.
+
 Program = Callable[[bool], Awaitable[Any]]
 """Runs agents. Its argument is whether the task is being replayed, which stands for a deploy."""
 

@@ -34,7 +34,7 @@ def run_twice(app, submit, event) -> list[dict]:
 @pytest.mark.parametrize("time_limit", ["timeout", "deadline"])
 @pytest.mark.parametrize("key", ["order_key", "concurrency_key", "unique"])
 def test_overrun_with_a_key_is_reported(time_limit, key):
-    app = App(edition=2027)
+    app = App()
     task = app.task(name="write", retry=ONCE)(block).options(**{time_limit: 3, key: "page"})
     (warning,) = run_twice(app, task.submit, OVERRUN_EVENT)
     assert (warning["type"], warning["despite"]) == ("write", [key])
@@ -42,7 +42,7 @@ def test_overrun_with_a_key_is_reported(time_limit, key):
 
 @pytest.mark.parametrize("options", [{"during": "pending"}, {"seconds": 4}])
 def test_unique_key_that_does_not_depend_on_the_attempt_is_not_reported(options):
-    app = App(edition=2027)
+    app = App()
     task = app.task(name="write", retry=ONCE, timeout=3)(block).options(unique=Unique("page", **options))
     assert not run_twice(app, task.submit, OVERRUN_EVENT)
 
@@ -50,7 +50,7 @@ def test_unique_key_that_does_not_depend_on_the_attempt_is_not_reported(options)
 @pytest.mark.parametrize("owner", ["task", "step"])
 @pytest.mark.parametrize(("value", "expected"), [({"concurrency": 1}, [["limit api"]]), ({"rate": "5/s"}, [])])
 def test_overrun_is_reported_only_for_concurrency_limits(owner, value, expected):
-    app = App(edition=2027)
+    app = App()
     limits = [app.limit("api", **value)]
     call = step(block, limits=limits) if owner == "step" else block
 
@@ -63,7 +63,7 @@ def test_overrun_is_reported_only_for_concurrency_limits(owner, value, expected)
 
 @pytest.mark.parametrize(("overlap", "expected"), [("skip", [["schedule write"]]), ("allow", [])])
 def test_overrun_is_reported_only_for_a_schedule_without_overlap(overlap, expected):
-    app = App(edition=2027)
+    app = App()
     app.cron("@every 1m", overlap=overlap)(app.task(name="write", retry=ONCE, timeout=3)(block))
     with memory_broker() as broker:
         worker = broker.run(app)
@@ -74,7 +74,7 @@ def test_overrun_is_reported_only_for_a_schedule_without_overlap(overlap, expect
 
 @pytest.mark.parametrize(("settings", "expected"), [({"concurrency": 1}, [["queue default"]]), ({"rate": "9/s"}, [])])
 def test_overrun_is_reported_for_the_concurrency_limit_of_its_queue(settings, expected):
-    app = App(edition=2027)
+    app = App()
     task = app.task(name="write", retry=ONCE, timeout=3)(block)
     with memory_broker() as broker:
         broker.client.set_queue("default", **settings)
@@ -85,7 +85,7 @@ def test_overrun_is_reported_for_the_concurrency_limit_of_its_queue(settings, ex
 
 
 def test_handler_that_stops_in_time_is_not_reported():
-    app = App(edition=2027)
+    app = App()
 
     @app.task(name="write", timeout=3, retry=ONCE)
     async def write() -> None:
@@ -109,7 +109,7 @@ def test_handler_that_stops_in_time_is_not_reported():
     ],
 )
 def test_repeated_batch_is_reported_if_its_policy_forbids_a_retry(options, error, items, is_raised, count):
-    app = App(edition=2027)
+    app = App()
 
     @app.batch_task(name="send", size=4, **options)
     def send(numbers: list[int]) -> list[Exception | None]:

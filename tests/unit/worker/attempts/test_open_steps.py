@@ -39,7 +39,7 @@ async def create() -> None:
     effects.append("created")
 
 
-@app.durable_task(runtime="asyncio", retry=Retry(max_attempts=2))
+@app.durable_task(runtime="asyncio", retry=Retry(max_attempts=2), wait_for_cleanup=False)
 async def provision() -> None:
     await create()
 
@@ -70,7 +70,7 @@ def test_cancellation_is_not_reported_while_the_step_has_a_thread(outlasts_grace
     rig, release = CoreRig(), threading.Event()
     (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
     waits = SimpleNamespace(children_to_cancel=lambda: None)
-    step_log = attempt.context.step_log = SimpleNamespace(running={Call(): None}, waits=waits)
+    step_log = attempt.context.step_log = SimpleNamespace(running={Call(): None}, children=None, waits=waits)
 
     async def start_job():
         CURRENT.set(attempt.context)

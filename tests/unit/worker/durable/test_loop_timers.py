@@ -130,7 +130,7 @@ TRIO_FORMS = [trio_move_on_after, trio_fail_at, anyio_move_on_after]
 
 def run_twice(runtime, form):
     """Let a durable wait time out, and force a replay. Return the seconds that the timeout took in each run."""
-    app, seconds, reports = App(), [], []
+    app, seconds, reports = App(runtime="trio"), [], []
     approval = app.promise("approval", bool)
 
     async def wait():
@@ -205,7 +205,7 @@ def test_timeout_does_not_need_the_capability(monkeypatch, capability, runtime, 
 
 @pytest.mark.parametrize("runtime", ["trio", "asyncio"])
 def test_branch_in_a_plain_sleep_does_not_prevent_a_suspension(runtime):
-    app = App()
+    app = App(runtime="trio")
 
     @app.durable_task(name="nap", runtime=runtime)
     async def nap() -> None:
@@ -238,7 +238,7 @@ class Pool:
     [("site-packages", False, "waiting"), ("site-packages", True, "running"), ("project", False, "running")],
 )
 def test_housekeeping_timer_of_a_library_does_not_prevent_a_suspension(directory, has_task, state):
-    app, library = App(), {}
+    app, library = App(runtime="trio"), {}
     exec(compile(LIBRARY, f"/{directory}/pool.py", "exec"), library)
 
     @app.durable_task(name="nap", runtime="asyncio")

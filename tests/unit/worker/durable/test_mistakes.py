@@ -17,7 +17,7 @@ from tq.testing import memory_broker
 from tq.worker.attempts.tracker import STEP_OUTLIVED_EVENT
 from tq.worker.durable.advice import FAILED_TRY_EVENT
 
-app = App()
+app = App(runtime="trio")
 approval = app.promise("approval", bool)
 
 
@@ -87,7 +87,7 @@ def test_step_that_outlives_its_attempt_is_logged() -> None:
         assert [fields["step"] for event, fields in worker.log_events if event == STEP_OUTLIVED_EVENT] == ["stubborn"]
 
 
-@app.task(runtime="asyncio", retry=Retry(max_attempts=1))
+@app.durable_task(runtime="asyncio", retry=Retry(max_attempts=1))
 async def collects_its_awaitables() -> None:
     waits: list[Any] = []
     waits.extend(map(sleep, [1, 2]))
@@ -106,13 +106,13 @@ def test_awaitables_that_a_builtin_collects_are_no_mistake() -> None:
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("runtime", ["trio", "asyncio"])
 def test_unawaited_sleep_behind_an_expression_fails_before_the_next_step(runtime: Any) -> None:
-    app, calls = App(), []
+    app, calls = App(runtime="trio"), []
 
     @step(name="send")
     async def send() -> None:
         calls.append("send")
 
-    @app.task(name="hasty", runtime=runtime, retry=Retry(max_attempts=1))
+    @app.durable_task(name="hasty", runtime=runtime, retry=Retry(max_attempts=1))
     async def hasty(has_step: bool) -> None:
         {"nap": sleep}["nap"](60)  # type: ignore[unused-awaitable, unused-ignore]
         if has_step:

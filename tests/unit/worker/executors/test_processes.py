@@ -18,6 +18,7 @@ from tests.unit.worker.jobs import OutcomeRecorder, create_attempt, request_stop
 from tests.unit.worker.process_handlers import HANDLERS
 from tq.errors import ResourceFailed, StaleFence, TqError
 from tq.model.enums import COMPLETE, FAIL, UNSTARTED
+from tq.model.step_record import Kind, decode
 from tq.sim.random import SeededRandom
 from tq.worker.attempts.attempt import RunningAttempt, StopReason
 from tq.worker.attempts.inputs import Inputs, PageCallback
@@ -157,7 +158,7 @@ async def test_steps_are_stored_and_replayed() -> None:
         first, second, third = (rig.ends.outcome_of(number)[1][1] for number in (1, 2, 3))
         assert first.startswith(b"500 by ")
         assert first == second == third
-        assert len(rows) == 1
+        assert [decode(row).name for _time, row in rows if decode(row).kind is Kind.RESULT] == ["pay"]
 
 
 async def test_rejected_checkpoint_fails_the_attempt() -> None:
@@ -305,8 +306,18 @@ async def test_subprocesses_end_with_an_interrupted_child_unless_detached(ending
 
 
 async def test_child_is_replaced_after_a_step_timeout() -> None:
+    class Storing(FakeChannel):
+        def append_steps(self, context, number, rows, done):
+            done((7, [0] * len(rows)))
+
     async with a_rig() as rig:
-        assert await rig.result("step-times-out") != await rig.result("pid", number=2)
+        attempt = create_attempt(HANDLERS, "step-times-out")
+        attempt.context.channel = Storing()
+        rig.processes.start(attempt)
+        await rig.until_ended(1)
+        outcome, (_content_type, pid) = rig.ends.outcome_of(1)
+        assert outcome == COMPLETE
+        assert pid != await rig.result("pid", number=2)
 
 
 async def test_stopped_handler_reports_its_child_tasks(tmp_path: Path) -> None:

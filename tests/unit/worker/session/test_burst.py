@@ -20,7 +20,7 @@ from tq.worker.outbox_relay import OutboxCheck
 from tq.worker.session.burst import CONNECT_TIMEOUT_MS, OUTAGE_TIMEOUT_MS, POLL_MS_MAX, Burst
 
 NOTHING = {"delayed": 0, "waiting": 0, "pending": 0, "running_elsewhere": 0}
-app = App(edition=2027)
+app = App()
 shared_rate = app.limit("shared", rate="4/m")
 keyed_rate = app.limit("keyed", rate="4/m")
 daily = app.limit("daily", quota="2/d")

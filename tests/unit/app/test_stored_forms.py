@@ -1,4 +1,4 @@
-"""An app switches editions in both directions with tasks in flight. No step repeats, and every key still matches."""
+"""Workers continue the tasks that an app without options stored in 0.14.0. No step repeats, and every key matches."""
 
 import random
 from collections import Counter
@@ -8,11 +8,12 @@ from typing import Literal
 import pytest
 from pydantic import BaseModel, Field
 
+from tests.support.json_forms import json_codec
+from tests.support.unchecked_histories import beginning_unchecked_histories
 from tq import App, Conflict, Fatal, TaskFailed, current, sleep, step
 from tq.testing import memory_broker
 
 DAY = 86_400
-SWITCHES = pytest.mark.parametrize("years", [(2026, 2027), (2027, 2026)], ids=str)
 clock = SimpleNamespace(second=0)
 
 
@@ -31,8 +32,8 @@ class Stamped(BaseModel):
     second: int = Field(default_factory=lambda: clock.second)
 
 
-def build_shop(year, effects):
-    app = App(edition=year)
+def build_shop(is_old, effects):
+    app = App(codec=json_codec() if is_old else None)
 
     @app.task(name="refund")
     def refund(event: Created | Deleted) -> None:
@@ -64,9 +65,9 @@ def build_shop(year, effects):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_sagas_survive_switches_crashes_and_mixed_workers(seed):
+def test_sagas_survive_crashes_and_mixed_workers(seed):
     choices, effects = random.Random(seed), Counter()
-    shops = [build_shop(year, effects) for year in (2026, 2027)]
+    shops = [build_shop(is_old, effects) for is_old in (True, False)]
     with memory_broker(seed=seed) as broker:
         key = broker.client.create_key("worker", role="worker", queues=["default"]).key
         for shop in shops:
@@ -91,10 +92,9 @@ def test_sagas_survive_switches_crashes_and_mixed_workers(seed):
     assert sorted(key[:2] for key in effects.elements()) == sorted(expected)
 
 
-@SWITCHES
 @pytest.mark.parametrize("event", [Created(order=1), Deleted(order=1), Created(order=1, items=["a"])], ids=repr)
-def test_idempotency_key_matches_after_the_switch(years, event):
-    before, after = (build_shop(year, Counter()) for year in years)
+def test_idempotency_key_matches_after_the_upgrade(event):
+    before, after = (build_shop(is_old, Counter()) for is_old in (True, False))
     with memory_broker() as broker:
         broker.use(before.app)
         broker.use(after.app)
@@ -102,9 +102,9 @@ def test_idempotency_key_matches_after_the_switch(years, event):
         assert after.ship.options(idempotency_key="17").submit(event).id == first.id
 
 
-def test_key_of_a_generated_field_matches_after_the_switch_and_conflicts_after_a_rollback():
-    def declare(year):
-        app = App(edition=year)
+def test_key_of_a_generated_field_matches_after_the_upgrade_and_conflicts_after_a_rollback():
+    def declare(is_old):
+        app = App(codec=json_codec() if is_old else None)
 
         @app.task(name="handle")
         def handle(event: Stamped) -> None: ...
@@ -113,7 +113,7 @@ def test_key_of_a_generated_field_matches_after_the_switch_and_conflicts_after_a
         return handle
 
     with memory_broker() as broker:
-        old, new = declare(2026), declare(2027)
+        old, new = declare(is_old=True), declare(is_old=False)
         first = old.options(idempotency_key="1").submit(Stamped())
         clock.second += 1
         assert new.options(idempotency_key="1").submit(Stamped()).id == first.id
@@ -124,10 +124,10 @@ def test_key_of_a_generated_field_matches_after_the_switch_and_conflicts_after_a
 
 
 def test_history_of_a_plain_task_continues_without_new_errors():
-    def declare(year):
-        app = App(edition=year)
+    def declare(is_old):
+        app = App(codec=json_codec() if is_old else None)
         remind = app.task(name="remind")(lambda: None)
-        trip = app.durable_task(name="trip")(lambda: None)
+        trip = app.durable_task(name="trip", wait_for_cleanup=not is_old)(lambda: None)
 
         @app.task(name="onboard")
         def onboard() -> None:
@@ -139,24 +139,25 @@ def test_history_of_a_plain_task_continues_without_new_errors():
 
         return app, onboard
 
-    (old, onboard), (new, _onboard), effects = declare(2026), declare(2027), []
+    (old, onboard), (new, _onboard), effects = declare(is_old=True), declare(is_old=False), []
     with memory_broker() as broker:
-        worker = broker.run(old)
-        handle = onboard.submit()
-        broker.advance(600)
+        with beginning_unchecked_histories():
+            worker = broker.run(old)
+            handle = onboard.submit()
+            broker.advance(600)
         worker.stop()
         broker.run(new)
         handle.result(timeout=2 * DAY)
     assert effects == ["before", "after"]
 
 
-@SWITCHES
-def test_saga_keeps_the_cleanup_rules_with_which_it_began(years):
-    def declare(year):
-        app = App(edition=year)
+@pytest.mark.parametrize("began_without", [True, False])
+def test_saga_keeps_the_cleanup_rules_with_which_it_began(began_without):
+    def declare(is_old):
+        app = App(codec=json_codec() if is_old else None)
         release = app.task(name="release")(lambda: released.append(1))
 
-        @app.durable_task(name="trip")
+        @app.durable_task(name="trip", wait_for_cleanup=not is_old)
         def trip() -> None:
             step(lambda: None, name="book", undo=release)()
             sleep(600)
@@ -164,7 +165,7 @@ def test_saga_keeps_the_cleanup_rules_with_which_it_began(years):
 
         return app, trip
 
-    ((before, trip), (after, _trip)), released = map(declare, years), []
+    ((before, trip), (after, _trip)), released = map(declare, (began_without, not began_without)), []
     with memory_broker() as broker:
         worker = broker.run(before)
         handle = trip.submit()
@@ -173,6 +174,6 @@ def test_saga_keeps_the_cleanup_rules_with_which_it_began(years):
         broker.run(after)
         with pytest.raises(TaskFailed):
             handle.result(timeout=3600)
-        assert released == [1] * (years[0] == 2027)
+        assert released == [1] * (not began_without)
         broker.advance(2 * DAY)
     assert released == [1]

@@ -1,18 +1,16 @@
-"""What ``"edition": 2027`` changes in a Django project."""
+"""The behaviour of a Django backend without options."""
 
 from contextlib import contextmanager, suppress
 
 import pytest
-from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, transaction
 from django.test import override_settings
 from django.test.utils import setup_test_environment, teardown_test_environment
 
 from tests.unit.contrib.django_site import BACKEND
-from tq import BrokerUnavailable, Client, step
+from tq import BrokerUnavailable, Client, sleep, step
 from tq.contrib.django import app, on_commit
 from tq.contrib.django.backend_app import DjangoApp
-from tq.contrib.django.backend_options import build_settings
 from tq.contrib.django.framework import framework
 from tq.errors import ConfigError
 from tq.testing import inline
@@ -28,6 +26,8 @@ def mail():
 @framework.task()
 def report():
     step(calls.append, name="send")("report")
+    sleep(3600)
+    calls.append("awake")
 
 
 @app.task
@@ -36,9 +36,9 @@ def reindex() -> None:
 
 
 @contextmanager
-def edition(**options):
+def site(**options):
     calls.clear()
-    options = {"brokers": "127.0.0.1:1", "unreachable_timeout": 0.01, "edition": 2027, **options}
+    options = {"brokers": "127.0.0.1:1", "unreachable_timeout": 0.01, **options}
     with override_settings(TASKS={"default": BACKEND | {"OPTIONS": options}}):
         mail.get_backend()
         yield
@@ -50,7 +50,7 @@ def edition(**options):
     [({}, []), ({"enqueue_on_commit": False}, ["mail"]), ({"submit_on_commit": False}, ["reindex"])],
 )
 def test_tasks_wait_for_the_commit_unless_an_option_says_otherwise(options, after_rollback):
-    with edition(**options), inline(app):
+    with site(**options), inline(app):
         with suppress(ValueError), transaction.atomic():
             mail.enqueue()
             reindex.submit()
@@ -67,7 +67,7 @@ def test_tasks_wait_for_the_commit_unless_an_option_says_otherwise(options, afte
 def test_test_reaches_a_real_broker_only_on_request(submit):
     setup_test_environment()
     try:
-        with edition():
+        with site():
             for _ in range(2):
                 with pytest.raises(ConfigError, match="inline"):
                     submit()
@@ -82,21 +82,20 @@ def test_test_reaches_a_real_broker_only_on_request(submit):
 
 
 @pytest.mark.parametrize(
-    ("year", "zone", "expression", "options", "is_rejected"),
+    ("zone", "expression", "options", "is_rejected"),
     [
-        (2027, "Asia/Tokyo", "0 2 * * *", {}, True),
-        (2027, "Asia/Tokyo", "@daily", {}, True),
-        (2027, "Asia/Tokyo", "0 2 * * *", {"tz": "UTC"}, False),
-        (2027, "Asia/Tokyo", "@every 5m", {}, False),
-        (2027, "Asia/Tokyo", "* * * * *", {}, False),
-        (2027, "Asia/Tokyo", "@hourly", {}, True),
-        (2027, "UTC", "0 2 * * *", {}, False),
-        (None, "Asia/Tokyo", "0 2 * * *", {}, False),
+        ("Asia/Tokyo", "0 2 * * *", {}, True),
+        ("Asia/Tokyo", "@daily", {}, True),
+        ("Asia/Tokyo", "0 2 * * *", {"tz": "UTC"}, False),
+        ("Asia/Tokyo", "@every 5m", {}, False),
+        ("Asia/Tokyo", "* * * * *", {}, False),
+        ("Asia/Tokyo", "@hourly", {}, True),
+        ("UTC", "0 2 * * *", {}, False),
     ],
 )
-def test_schedule_needs_a_zone_if_the_project_has_one(year, zone, expression, options, is_rejected):
+def test_schedule_needs_a_zone_if_the_project_has_one(zone, expression, options, is_rejected):
     project = DjangoApp("default")
-    project.configure([], {"edition": year})
+    project.configure([], {})
     task = project.task(name="nightly")(lambda: None)
     with override_settings(TIME_ZONE=zone):
         if is_rejected:
@@ -106,12 +105,8 @@ def test_schedule_needs_a_zone_if_the_project_has_one(year, zone, expression, op
             assert project.cron(expression, **options)(task) is task
 
 
-def test_django_task_may_use_steps():
-    with edition(), inline(app):
+def test_django_task_may_use_steps_and_wait():
+    with site(), inline(app) as broker:
         report.enqueue()
-    assert calls == ["report"]
-
-
-def test_unknown_edition_is_rejected():
-    with pytest.raises(ImproperlyConfigured, match="2027"):
-        build_settings("default", {"edition": "2027"})
+        broker.advance(3601)
+    assert calls == ["report", "awake"]

@@ -1,0 +1,33 @@
+"""Creates the unchecked step histories that plain tasks began until 0.14.0, and that workers still continue."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from tq.worker.durable.history_rule import HistoryRule
+from tq.worker.durable.step_log import StepLog
+
+
+@contextmanager
+def beginning_unchecked_histories() -> Iterator[None]:
+    """Omit the START row from each history that a function begins in this process, unless it is durable."""
+    apply_rule = StepLog.apply_rule
+
+    def apply_without_start(step_log: StepLog, rule: HistoryRule) -> None:
+        if rule.is_durable:
+            apply_rule(step_log, rule)
+        else:
+            step_log.rule = rule
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(StepLog, "apply_rule", apply_without_start)
+        yield
+
+
+@pytest.fixture
+def unchecked_histories() -> Iterator[None]:
+    with beginning_unchecked_histories():
+        yield
