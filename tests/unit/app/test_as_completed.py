@@ -157,7 +157,7 @@ async def takes_the_first_two(timeout: float | None) -> list[float]:
     return results
 
 
-@app.task
+@app.durable_task
 def takes_the_first_two_sync(timeout: float | None) -> list[float]:
     note("before")
     results = []

@@ -133,7 +133,7 @@ def test_custom_codec_withholds_the_message_behind_a_snooze(caller):
     if caller in ("batch", "item"):
         task = app.batch_task(size=1, wait=0)(call)
     else:
-        task = app.task(run_step if caller == "step" else call)
+        task = app.durable_task(run_step) if caller == "step" else app.task(call)
     with memory_broker() as broker:
         broker.run(app)
         handle = task.submit(1)

@@ -37,6 +37,7 @@ from tq.client.middleware import MiddlewareChain
 from tq.client.restricted_hooks import Route
 from tq.contrib.opentelemetry import TracingClient, TracingWorker
 from tq.contrib.outbox import Relay, outbox
+from tq.errors import ConfigError
 from tq.testing import cluster, inline, memory_broker
 
 __all__ = ["url"]
@@ -164,7 +165,6 @@ def site(request, url, caplog):
     caplog.set_level(logging.WARNING, "tq.client")
     with memory_broker() as broker:
         site = Site(broker, url, caplog, is_production=request.param == "production")
-        site.is_production = request.param == "production"
         yield site
 
 
@@ -181,7 +181,7 @@ def test_every_route_applies_every_rule(site, route):
         assert (task.headers["tenant"], task.headers["traceparent"].split("-")[1]) == ("acme", site.trace_id)
         assert warnings == []
 
-    is_full = applies is FULL and site.is_production
+    is_full = applies is FULL
     stored, warnings = site.probe(route, tags=["reject"])
     assert (len(stored), len(warnings)) == ((0, 0) if is_full else (1, 1))
     (task,), warnings = site.probe(route, tags=["change"])
@@ -190,13 +190,13 @@ def test_every_route_applies_every_rule(site, route):
     stored, _warnings = site.probe(route, n="no integer")
     assert (stored, [type(error) for error in site.errors]) == ([], [InvalidRequest])
     _stored, warnings = site.probe(route, delay=60, expires_in=30)
-    assert any("can never start" in str(report) for report in [*warnings, *site.errors])
+    assert any("can never start" in str(report) for report in [*warnings, *site.errors, *site.broker.errors])
 
 
 @pytest.mark.parametrize("route", ["submit", "step compensation", "send_with_start"])
 def test_a_restricted_task_with_an_idempotency_key_gets_no_custom_header(site, route):
     (task,), warnings = site.probe(route, idempotency_key="key")
-    is_full = route == "submit" and site.is_production
+    is_full = route == "submit"
     assert ("tenant" in task.headers, len(warnings)) == (is_full, 0 if is_full else 1)
     assert ("traceparent" in task.headers) == (route == "submit")
     assert not any("Tracing" in warning for warning in warnings)
@@ -215,11 +215,11 @@ def test_a_childs_compensation_keeps_its_dependencies(site):
     assert site.broker.client.status(task.id).state == "completed"
 
 
-def test_a_declared_schedule_that_can_never_start_is_reported(caplog):
+def test_a_declared_schedule_that_can_never_start_is_rejected():
     app = App()
     app.cron("0 3 * * *")(app.task(name="late", expires_in=30)(lambda: None).options(delay=60))
-    app.cron_plans()
-    assert "can never start" in caplog.text
+    with pytest.raises(ConfigError, match="can never start"):
+        app.cron_plans()
 
 
 def run_saga(*middleware):

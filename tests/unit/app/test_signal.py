@@ -140,11 +140,16 @@ def sender() -> list[int]:
     return receiver.result()
 
 
+@step
+def fail_once() -> None:
+    if current().attempt == 1:
+        raise ConnectionError
+
+
 @app.durable_task
 def retried() -> list[int]:
     values = [number.receive()]
-    if current().attempt == 1:
-        raise ConnectionError
+    fail_once()
     return [*values, number.receive()]
 
 

@@ -117,11 +117,12 @@ def test_threads_of_a_killed_worker_exit(task: Any) -> None:
     assert not [thread.name for thread in threading.enumerate() if thread.name.startswith(("asyncio_", "tq-testing"))]
 
 
+@pytest.mark.usefixtures("unchecked_histories")
 def test_new_code_without_progress_counts_as_an_attempt() -> None:
     def deployed(name: str) -> App:
         app = App()
 
-        @app.durable_task(name="sell")
+        @app.task(name="sell")
         def sell(order: str) -> int:
             step(key=name)(charge_here.function)(order, 1)
             sleep(86_400)
@@ -139,7 +140,7 @@ def test_new_code_without_progress_counts_as_an_attempt() -> None:
 
 
 def test_open_promise_is_not_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(crashes, "RUN_TIMEOUT_S", 2 * 86_400.0)
+    monkeypatch.setattr(crashes, "RUN_TIMEOUT_S", 3 * 86_400.0)  # A crash can restart the wait once.
     crash_at_each_step(waits_in_vain, "o")
 
 

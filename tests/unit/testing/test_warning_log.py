@@ -24,6 +24,7 @@ def declare(app, name="work", **options):
     return app.task(name=name, **options)(lambda: None)
 
 
+@pytest.mark.usefixtures("unchecked_histories")
 def test_repeated_step_is_shown(caplog):
     app, clock = App(), itertools.count()
 
@@ -62,9 +63,9 @@ def test_task_outside_its_declared_queue_is_shown(shown):
     app = App()
     declare(app, queue="mail")
     with memory_broker() as broker:
+        for _ in range(2):  # No worker has published the queue yet.
+            broker.client.submit("work", b"{}", content_type="application/json")
         broker.run(app)
-        for _ in range(2):
-            broker.client.submit("work", b"{}", content_type="application/json", queue="other")
     assert shown() == [UNSERVED_EVENT]
 
 

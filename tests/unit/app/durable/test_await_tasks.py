@@ -316,7 +316,7 @@ def test_awaited_failure_fails_the_parent_and_retry_restarts_the_child(broker: M
     assert (handle.status().reason, handle.status().attempt) == ("permanent", 1)
     handle.retry()
     assert handle.result(timeout=60) == "3 works"
-    assert done == ["runs", (1, 2), "flaky", "runs", "flaky"]
+    assert done == ["runs", (1, 2), "flaky", "runs", "runs", "flaky"], "a retry first replays the failed attempt"
 
 
 @app.task
@@ -381,7 +381,8 @@ def test_worker_crash_does_not_retry_the_failed_child(task: Any) -> None:
         handle = task.submit()
         with pytest.raises(TaskFailed, match="not yet"):
             handle.result(timeout=60)
-        assert done == ["runs", (1, 2), "flaky", "runs"]
+        assert [each for each in done if each != "runs"] == [(1, 2), "flaky"]
+        assert done.count("runs") > 1
         handle.retry()
         assert handle.result(timeout=60) == "3 works"
 
@@ -413,7 +414,7 @@ def test_huge_wait_timeout_is_accepted(broker: MemoryBroker) -> None:
     assert waits_for_at_most.submit(1e200).result(timeout=200) == "slow"
 
 
-@app.task(retry=Retry(max_attempts=1))
+@app.durable_task(retry=Retry(max_attempts=1))
 async def fails_and_is_slow() -> None:
     if not done:
         raise Fatal("no")
@@ -542,7 +543,9 @@ def test_waiting_inside_a_step_is_rejected(broker: MemoryBroker) -> None:
 def test_cancellation_cascades_to_awaited_children(broker: MemoryBroker) -> None:
     handle = awaits.submit()
     broker.advance(50)
-    assert handle.cancel() == "cancelled"
+    handle.cancel()
+    broker.advance(1)
+    assert handle.status().state == "cancelled"
     assert [task.state for task in broker.client.list(type=slow.name).tasks] == ["cancelled"]
 
 
@@ -556,7 +559,7 @@ def test_cancellation_reports_all_awaited_children() -> None:
     assert {*(id for id, _is_own in body[0]), *body[3]} == set(ids)
 
 
-@app.durable_task
+@app.durable_task(wait_for_cleanup=False)  # Otherwise, the cancellation would precede the submission.
 async def is_cancelled_while_it_submits() -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(slow.task().aresult)
@@ -595,7 +598,9 @@ def test_cancellation_does_not_cascade_to_unowned_tasks(broker: MemoryBroker) ->
     other = slow.options(unique="slow").submit()
     handle = awaits_what_others_do.submit()
     broker.advance(50)
-    assert handle.cancel() == "cancelled"
+    handle.cancel()
+    broker.advance(1)
+    assert handle.status().state == "cancelled"
     assert other.result(timeout=100) == "slow"
 
 

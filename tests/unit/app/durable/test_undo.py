@@ -123,12 +123,12 @@ def mail(fatal: bool) -> None:
     raise Fatal("no such address") if fatal else OSError("the mail server is down")
 
 
-@app.task
+@app.durable_task
 async def mails(fatal: bool) -> None:
     await mail.task(fatal)
 
 
-@app.durable_task(retry=Retry(max_attempts=5))
+@app.durable_task(retry=Retry(max_attempts=5), wait_for_cleanup=False)
 async def sell_by_mail(fatal: bool, deep: bool) -> None:
     await charge("a")
     await (mails if deep else mail).task(fatal)
@@ -161,7 +161,7 @@ async def make(fails: str) -> Any:
     return await made(fails)
 
 
-@app.durable_task(retry=Retry(max_attempts=5))
+@app.durable_task(retry=Retry(max_attempts=5), wait_for_cleanup=False)
 async def sell_badly(fails: str, place: str) -> Any:
     await charge("a")
     if place == "task":

@@ -28,7 +28,8 @@ TASKS: list[Any] = [
     app.durable_task(name="def", retry=RETRY)(wait),
     app.durable_task(name="trio", retry=RETRY)(await_),
 ]
-pytestmark = [pytest.mark.usefixtures("unchecked_histories"), ]
+pytestmark = [
+    pytest.mark.usefixtures("unchecked_histories"),
     pytest.mark.parametrize("task", TASKS, ids=lambda task: task.name),
     pytest.mark.parametrize("kind", ["signal", "promise"]),
 ]
