@@ -14,10 +14,12 @@ import pytest
 from tests.simulation.statemachine.cleanup_generator import CleanupGenerator
 from tests.simulation.statemachine.generator import SESSIONS, CommandGenerator
 from tests.simulation.statemachine.harness import Harness
-from tests.simulation.statemachine.model_formats import UNMODELLED
+from tests.simulation.statemachine.model_formats import FORMAT_BY_COMMAND, UNMODELLED, needed_format
 from tq import limits
+from tq.errors import InvalidRequest
 from tq.model.enums import Outcome
 from tq.statemachine import commands as c
+from tq.statemachine.decode import decode, to_array
 from tq.statemachine.results import ApplyResult
 from tq.store.txn import ReadTxn
 
@@ -32,7 +34,7 @@ UNMODELLED_OUTCOMES = {Outcome.FOLLOW}  # test_everything.py checks delegation a
 
 
 class Nodes(Harness):
-    """A harness that also counts the commands and outcomes."""
+    """A harness that also counts the commands and outcomes, and checks that older formats reject newer outcomes."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -44,6 +46,8 @@ class Nodes(Harness):
 
     def apply_at(self, now_ms: int, commands: Sequence[c.Command], *, is_restarted: bool = False) -> ApplyResult:
         for command in commands:
+            if type(command) is c.Report and (format_ := needed_format(command)) > 1:
+                assert isinstance(decode(to_array(command), format_ - 1), InvalidRequest), f"the format of {command}"
             self.seen[command.OP.name] += 1
             if isinstance(command, c.Audited):
                 self.seen[c.Op(command.command[0]).name] += 1
@@ -84,6 +88,10 @@ def run(seed: int, kind: type[CommandGenerator] = ModelledGenerator) -> Nodes:
                 generator.open(SESSIONS)
         nodes.check()
     return nodes
+
+
+def test_every_command_starts_in_the_format_of_the_model() -> None:
+    assert {cls.__name__: cls.SINCE for cls in c.COMMANDS.values()} == FORMAT_BY_COMMAND
 
 
 @pytest.mark.parametrize("first_seed", FIRST_SEEDS)

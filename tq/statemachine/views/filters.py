@@ -153,7 +153,7 @@ class Filter:
         return {name: value for name, value in {"state": state, **fields}.items() if value is not None}
 
     def to_command(self) -> list[object]:
-        """Return the shortest command array that holds the filter, so that older nodes can apply it if possible."""
+        """Return the shortest command array that holds the filter."""
         states = None if self.states is None else [int(state) for state in self.states]
         # The oldest format has room for only one state. Several states go into a list among the added fields.
         single_state = states[0] if states is not None and len(states) == 1 else None
