@@ -45,7 +45,7 @@ def double(number: int) -> int:
     return 2 * number
 
 
-@app.task
+@app.durable_task
 def checks_weekly() -> bool:
     with suppress(WaitTimeout):
         approval.task(key="weekly").result(timeout=1)
@@ -60,7 +60,7 @@ def test_answer_between_two_waits_is_retained(broker: MemoryBroker) -> None:
     assert handle.result() is True
 
 
-@app.task
+@app.durable_task
 def reads_late() -> int:
     early = double.submit(1)
     sleep(1)
@@ -81,7 +81,7 @@ def test_results_of_children_are_retained_until_their_parent_is_purged(broker: M
     assert txn.scan(Table.KEYS, b"j", keys.prefix_end(b"j"), 1) == []
 
 
-@app.task
+@app.durable_task
 def gives_up(key: str | None) -> None:
     with suppress(WaitTimeout):
         approval.task(key=key).result(timeout=60)
@@ -106,12 +106,11 @@ class CancelOnSubmit(ClientMiddleware):
 
 @pytest.mark.parametrize("call", ["submit", "result", "first"])
 @pytest.mark.parametrize("runtime", ["trio", "asyncio"])
-@pytest.mark.parametrize("decorator", ["task", "durable_task"])
-def test_promise_is_closed_if_its_submission_was_cancelled(decorator: str, runtime: str, call: str) -> None:
+def test_promise_is_closed_if_its_submission_was_cancelled(runtime: str, call: str) -> None:
     app = App()
     approval = app.promise("approval", bool)
 
-    @getattr(app, decorator)(name="impatient", runtime=runtime)
+    @app.durable_task(name="impatient", runtime=runtime)
     async def impatient() -> None:
         await sleep(0)
         request = approval.task()
@@ -127,7 +126,7 @@ def test_promise_is_closed_if_its_submission_was_cancelled(decorator: str, runti
         assert [promise.state for promise in broker.client.list(type="approval").tasks] == ["cancelled"]
 
 
-@app.task
+@app.durable_task
 def starts_a_chain() -> None:
     sleep(0)
     approval.task().then(double.task(1)).submit()
@@ -138,7 +137,7 @@ def test_promise_with_a_dependent_stays_open(broker: MemoryBroker) -> None:
     assert [promise.state for promise in broker.client.list(type="approval").tasks] == ["waiting"]
 
 
-@app.task
+@app.durable_task
 def fails_while_waiting() -> bool:
     sleep(0)
     request = approval.task().submit()
