@@ -7,14 +7,15 @@ import trio although they also run on asyncio. An error that trio raises there p
 
 from __future__ import annotations
 
-import dis
+import ast
 import inspect
+import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import find_spec
+from pathlib import Path
 from traceback import walk_tb
-from types import CodeType, FunctionType, ModuleType
+from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Final
 
 from tq.app.definition import Definition
@@ -30,8 +31,7 @@ _ADVICE: Final = (
     '. This task runs on asyncio. For code that uses trio, use `App(runtime="trio")` or `@app.task(runtime="trio")`.'
 )
 _LIBRARY_DIRECTORIES: Final = ("site-packages", "dist-packages")
-_DECORATORS_MAX: Final = 10
-_IMPORT_NAME: Final = dis.opmap["IMPORT_NAME"]
+_NESTED_IMPORT: Final = re.compile(rb"^[ \t]+(?:import|from) ", re.MULTILINE)
 
 
 # ---- Errors ------------------------------------------------------------------------------------------
@@ -68,9 +68,12 @@ def _is_raised_by_trio(error: BaseException) -> bool:
 # ---- Imports -----------------------------------------------------------------------------------------
 
 
-def reject_trio_imports(definitions: Sequence[Definition], helpers: Sequence[object]) -> None:
-    """Raise ``ConfigError`` if one of the tasks, or the middleware or resources in ``helpers``, may call trio."""
-    seen: set[str] = set()
+def reject_trio_imports(definitions: Sequence[Definition], helpers: Sequence[object], checked: set[str]) -> None:
+    """Raise ``ConfigError`` if one of the tasks, or the middleware or resources in ``helpers``, may call trio.
+
+    ``checked`` has the modules that earlier calls have accepted, and receives those of this call.
+    """
+    seen = set(checked)
     for definition in definitions:
         own = _module_of(definition.function) or ""
         pending = [*filter(None, map(_module_of, helpers)), own]
@@ -86,6 +89,7 @@ def reject_trio_imports(definitions: Sequence[Definition], helpers: Sequence[obj
                     "the task does not call trio."
                 )
             pending += sorted(imported)
+    checked |= seen
 
 
 def _is_trio(module: str) -> bool:
@@ -97,46 +101,20 @@ def _find_imports(name: str, own_package: str) -> Iterator[str]:
     package, parent = name.partition(".")[0], name.rpartition(".")[0]
     if package in ("", "tq") or (package != own_package and package in sys.stdlib_module_names):
         return
-    module, spec = sys.modules.get(name), None
-    if module is None and (not parent or hasattr(sys.modules.get(parent), "__path__")):
-        spec = find_spec(name)
-    path = inspect.getattr_static(module, "__file__", None) if spec is None else spec.origin
+    if (module := sys.modules.get(name)) is not None:
+        spec = inspect.getattr_static(module, "__spec__", None)
+    else:
+        spec = find_spec(name) if not parent or hasattr(sys.modules.get(parent), "__path__") else None
+    path = str(inspect.getattr_static(module, "__file__", None) if spec is None else spec.origin)
     # The project's own package may be installed like a library.
-    if package != own_package and any(directory in str(path) for directory in _LIBRARY_DIRECTORIES):
+    if package != own_package and any(directory in path for directory in _LIBRARY_DIRECTORIES):
         return
     if module is not None:
-        yield from _find_loaded_imports(module, name)
-    elif spec is not None:
-        yield from _find_stored_imports(spec)
-
-
-def _find_loaded_imports(module: ModuleType, name: str) -> Iterator[str]:
-    """Yield the modules of a module's global values, and those that its functions and methods import."""
-    package = str(vars(module).get("__package__") or "")
-    for value in list(vars(module).values()):
-        if (origin := _module_of(value)) is None:
-            continue
-        yield origin
-        if origin == name:
-            for member in list(vars(value).values()) if issubclass(type(value), type) else [value]:
-                for function in _find_functions(member):
-                    yield from _find_import_statements(function.__code__, package)
-
-
-def _find_functions(value: object) -> Iterator[FunctionType]:
-    """Yield a function, and those that it or another decorator's object wraps."""
-    for _ in range(_DECORATORS_MAX):
-        if type(value) is FunctionType:
-            yield value
-        if type(value) in (staticmethod, classmethod):
-            value = value.__func__  # type: ignore[attr-defined]
-        elif (value := inspect.getattr_static(value, "__wrapped__", None)) is None:
-            return
-
-
-def _find_stored_imports(spec: ModuleSpec) -> Iterator[str]:
-    if isinstance(spec.loader, SourceFileLoader) and (code := spec.loader.get_code(spec.name)) is not None:
-        yield from _find_import_statements(code, spec.parent or "")
+        yield from filter(None, map(_module_of, list(vars(module).values())))
+    if path.endswith(".py") and (file := Path(path)).is_file():
+        source = file.read_bytes()
+        if module is None or _NESTED_IMPORT.search(source):  # Parsing every module would delay the worker's start.
+            yield from _find_import_statements(source, name if file.stem == "__init__" else parent)
 
 
 def _module_of(value: object) -> str | None:
@@ -148,16 +126,16 @@ def _module_of(value: object) -> str | None:
     return name if type(name) is str else None
 
 
-def _find_import_statements(code: CodeType, package: str) -> Iterator[str]:
-    """Yield each name that an import statement can mean. Names that are not modules lead nowhere."""
-    if _IMPORT_NAME in code.co_code[::2]:  # Disassembling every function would delay the worker's start.
-        bases: list[str] = []
-        for instruction in dis.get_instructions(code):
-            if instruction.opname == "IMPORT_NAME":
-                bases = [instruction.argval, f"{package}.{instruction.argval}".strip(".")]
-                yield from bases
-            elif instruction.opname == "IMPORT_FROM":
-                yield from (f"{base}.{instruction.argval}" for base in bases)
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _find_import_statements(constant, package)
+def _find_import_statements(source: bytes, package: str) -> Iterator[str]:
+    """Yield each name that the import statements of a module in ``package`` can mean. Some are not modules."""
+    try:
+        tree = ast.parse(source)
+    except SyntaxError:  # Importing the module will report that.
+        return
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            start = package.rsplit(".", node.level - 1)[0] if node.level else ""
+            yield (base := ".".join(filter(None, [start, node.module])))
+            yield from (f"{base}.{alias.name}" for alias in node.names)

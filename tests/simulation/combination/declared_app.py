@@ -1,16 +1,16 @@
-"""An app that declares every option, with two task types for each entry point. A real worker imports it."""
+"""An app that declares every option, with three task types for each entry point. A real worker imports it."""
 
 from tq import App, Retry
 
 ENTRY_POINTS = ("app", "client", "cli", "http", "grpc", "schedule", "outbox")
 KEYS = ("unique", "order_key", "fair_key", "concurrency_key", "rate_key")
-FORMS = ("fixed", "computed")
+FORMS = ("fixed", "computed", "delayed-undo")
 
 
 def declared_options(app, name, form):
     """Return a value for each option. Every key is the type's name, which is also the argument of its one call."""
-    is_fixed = form == "fixed"
-    return {
+    is_fixed = form != "computed"
+    options = {
         "queue": "billing",
         "priority": 7,
         "retry": Retry(max_attempts=2),
@@ -27,6 +27,12 @@ def declared_options(app, name, form):
         "tags": [name] if is_fixed else lambda tenant: [tenant],
         **dict.fromkeys(KEYS, name if is_fixed else lambda tenant: tenant),
     }
+    return {option: value for option, value in options.items() if option not in find_omitted(form)}
+
+
+def find_omitted(form):
+    """Return the option that a form lacks, because no task can have both."""
+    return {"order_key" if form == "delayed-undo" else "undo_after"}
 
 
 def bill(tenant: str) -> None: ...

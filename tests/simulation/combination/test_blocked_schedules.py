@@ -65,7 +65,7 @@ def test_suspended_runs_do_not_displace_others():
     async def nap() -> None:
         await sleep(DAY_S)
 
-    task = app.task(name="nap")(nap)
+    task = app.durable_task(name="nap")(nap)
     for number in range(REPORTED_PER_QUEUE_MAX):
         app.cron("@every 1m", name=f"nap-{number}")(task)
     with memory_broker() as broker:

@@ -151,7 +151,11 @@ def outcomes(shared_sandbox):
     }
     with closing(LmdbStore.open(RealDisk(str(broker.data)), "store", RealClock())) as store:
         return {
-            case: (find_missing(store.txn, ids[case], name), warned.get(name, set())) for case, name in names.items()
+            case: (
+                find_missing(store.txn, ids[case], name) - declared_app.find_omitted(case[1]),
+                warned.get(name, set()),
+            )
+            for case, name in names.items()
         }
 
 
@@ -169,4 +173,4 @@ def test_each_option_applies_or_is_warned_about(outcomes, entry, form):
 @pytest.mark.parametrize("form", FORMS)
 def test_django_applies_each_option_that_it_accepts(outcomes, form):
     missing, _warned = outcomes["django", form]
-    assert missing == OPTIONS - task_options.SUPPORTED_OPTIONS
+    assert missing == OPTIONS - task_options.SUPPORTED_OPTIONS - declared_app.find_omitted(form)

@@ -276,14 +276,14 @@ def test_rejection_is_raised(broker, act, code):
 
 
 def test_each_type_is_logged_once_even_if_the_log_handler_submits(caplog, monkeypatch):
-    doomed = remind.options(delay=60, expires_in=1)
+    doomed = {"delay": 60, "expires_in": 1}
     handler = logging.Handler()
-    handler.emit = lambda _record: doomed.submit()
+    handler.emit = lambda _record: submit(broker, **doomed)
     monkeypatch.setattr(logging.getLogger("tq.client"), "handlers", [handler])
     with structlog.testing.capture_logs() as lines, memory_broker() as broker:
         broker.run(app)
-        doomed.submit_many([(1,), (2,)])
-        ship.options(delay=60, expires_in=1).task().then(remind.task()).submit()
+        broker.client.submit_many([TaskSpec("remind", **doomed)] * 2)
+        submit(broker, "ship", **doomed)
         broker.advance(1)
     assert list_warners(caplog, lines) == ["client", "client", "broker", "broker"]
 
@@ -328,7 +328,7 @@ def test_backoff_may_share_a_key_that_is_held_only_while_pending(broker):
     broker.advance(1)
     assert len(broker.client.list(state="scheduled").tasks) == 2
     assert "unique" not in broker.client.explain(task.id).why
-    assert diagnose(broker) == set()
+    assert diagnose(broker) == {"declarations"}  # The two apps declare different queues for the type.
 
 
 @pytest.mark.parametrize(

@@ -129,9 +129,7 @@ CHANGES = {
     "remove per": change(TENANT, limits="quota", step_limits="slots/tenant rate/tenant"),
     "remove the limits": change(TENANT, limits="", step_limits=""),
     "remove a used quota": change(USED_UP, limits="", is_reversible=False),
-    "replace a key with a limit": change(
-        Version("quota/tenant", options={"concurrency_key": "k"}), limits="quota/tenant slots/tenant", options={}
-    ),
+    "replace a key with a limit": change(Version(options={"concurrency_key": "k"}), limits="slots/tenant", options={}),
     "add a hook": change(replace(HOOKED, hook_states=()), hook_states=None),
     "change a hook's limit": change(replace(HOOKED, hook_limits="slots"), hook_limits="slots.2/tenant"),
     "rename a hook": change(HOOKED, hook="call_back"),

@@ -9,7 +9,6 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from tq import limits
-from tq.app.durable.plain_tasks import check_may_wait
 from tq.app.wrong_calls import misplaced_call_error
 from tq.client.validation import to_ms
 from tq.errors import InvalidState
@@ -53,23 +52,6 @@ def may_be_replayed() -> bool:
     """
     context = CURRENT.get(None)
     return context is not None and context.step_log is not None
-
-
-def context_for_wait(action: str) -> AttemptContext | None:
-    """Return the context in which to record a wait, or None if no worker is running this code.
-
-    Only a context that a worker created has a ``channel``. Raises ``InvalidState`` inside a step. ``action`` names the
-    wait in that error's message. Stops a task that may not wait.
-    """
-    context = CURRENT.get(None)
-    if CURRENT_STEP.get() is not None and context is not None and context.channel is not None:
-        raise misplaced_call_error(
-            f"cannot {action} inside a step, because a step cannot be suspended. Move the wait into the task function."
-        )
-    if context is None or context.channel is None:
-        return None
-    check_may_wait(context, action)
-    return context
 
 
 def step_log_for_marker(call: str) -> StepLog | None:

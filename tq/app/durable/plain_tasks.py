@@ -11,11 +11,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from tq.app.durable.early_submits import record_early_submissions
+from tq.app.wrong_calls import misplaced_call_error
 from tq.limits import NAME_CHARS_MAX
 from tq.model import step_record
 from tq.model.divergence import WAIT_REFUSAL, Cause, Divergence
 from tq.verdicts import Fatal, Stopped
-from tq.worker.context import AttemptContext
+from tq.worker.context import CURRENT, AttemptContext
+from tq.worker.durable.branches import CURRENT_STEP
 
 if TYPE_CHECKING:
     from tq.worker.durable.step_log import StepLog
@@ -28,14 +31,29 @@ class NotDurable(Fatal):
     """A plain task that has run no step has reached a durable sleep or wait."""
 
 
-def check_may_wait(context: AttemptContext, action: str) -> None:
+def context_for_wait(action: str) -> AttemptContext | None:
+    """Return the context in which to record a wait, or None if no worker is running this code.
+
+    Only a context that a worker created has a ``channel``. Raises ``InvalidState`` inside a step. ``action`` names the
+    wait in that error's message. Stops a task that may not wait.
+    """
+    context = CURRENT.get(None)
+    if CURRENT_STEP.get() is not None and context is not None and context.channel is not None:
+        raise misplaced_call_error(
+            f"cannot {action} inside a step, because a step cannot be suspended. Move the wait into the task function."
+        )
+    if context is None or context.channel is None:
+        return None
+    _check_may_wait(context, action)
+    return context
+
+
+def _check_may_wait(context: AttemptContext, action: str) -> None:
     """Raise ``Stopped`` if the task may not wait. ``except Exception`` must not treat that as the wait's error."""
     step_log = context.ensure_step_log()
     if step_log.may_wait:
         return
-    # A process that only submits tasks does not load the replay engine.
-    from tq.app.durable.early_submits import record_early_submissions
-    from tq.worker.durable.call_sites import current_site
+    from tq.worker.durable.call_sites import current_site  # A process that only submits tasks does not need it.
 
     site = current_site()
     wait = action.removeprefix("call ").replace("`", "") + ("" if site is None else f" at {site}")

@@ -7,8 +7,9 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
-from tq.app.durable.context import context_for_wait, require_await
+from tq.app.durable.context import require_await
 from tq.app.durable.effects import async_sleep, flush_step_log
+from tq.app.durable.plain_tasks import context_for_wait
 from tq.app.durable.sources import Source
 from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest
