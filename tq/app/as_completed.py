@@ -36,7 +36,6 @@ from tq.errors import (
     InvalidRequest,
     InvalidState,
     PermissionDenied,
-    Unsupported,
     WaitTimeout,
 )
 from tq.model import step_record
@@ -182,8 +181,7 @@ class Completed(Generic[T]):
     def _may_subscribe(self) -> Effects[bool]:
         """Return False inside a task whose API key lacks ``read``. The broker would log each refusal as a warning."""
         if CURRENT.get(None) is not None:
-            with suppress(Unsupported):  # A broker without this request has no API keys.
-                return "read" in (yield from client_call(self._app, Client.who_am_i)).permissions
+            return "read" in (yield from client_call(self._app, Client.who_am_i)).permissions
         return True
 
     def _next_durable(self, context: AttemptContext) -> Effects[TaskHandle[T] | None]:

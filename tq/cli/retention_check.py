@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, cast
 
-from tq.errors import PermissionDenied, Unsupported
+from tq.errors import PermissionDenied
 from tq.model.status import ClusterStatus, NodeStats
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ def check_retention(client: Client, status: ClusterStatus) -> str | None:
         return None
     try:
         total = _read_traffic(client.history(day=True))
-    except (PermissionDenied, Unsupported):  # Brokers of 0.1.0 record no history.
+    except PermissionDenied:
         return None
     if not total.tasks_per_s:
         return None
@@ -47,7 +47,7 @@ def check_retention(client: Client, status: ClusterStatus) -> str | None:
     # Every release announces this setting in its handshake, but only newer ones have it in their status.
     tombstone_keep_ms = client_method(memory_window_ms)(client, HANDSHAKE_TIMEOUT_S)
     node_stats = cast(NodeStats, stats)
-    retention = retention_forecast.read_retention(status, node_stats, tombstone_keep_ms)
+    retention = retention_forecast.read_retention(status, tombstone_keep_ms)
     return retention_forecast.check_disks(status, node_stats, [others, *own], retention)
 
 

@@ -26,7 +26,7 @@ poll.
 
 
 def normalize_status(response: Any) -> ClusterStatus:
-    """Convert a cluster status to JSON in which every node has the same keys, even if an older broker omits some."""
+    """Convert a cluster status to JSON in which every node has the same keys, even if it is unreachable."""
     status = render.to_json(response)
     nodes = status.get("nodes", [])
     keys = dict.fromkeys([*NODE_KEYS, *(key for node in nodes for key in node)])

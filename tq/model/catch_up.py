@@ -20,7 +20,7 @@ def find_leader(nodes: Sequence[NodeStatus]) -> NodeStatus | None:
 def list_catching_up(nodes: Sequence[NodeStatus]) -> list[str]:
     """Return the reachable nodes that need a snapshot, or have not reached the index that the leader waits for."""
     leader = find_leader(nodes) or {}
-    targets = leader.get("catch_up_targets") or {}  # Leaders before 0.8.0 do not report them.
+    targets = leader.get("catch_up_targets") or {}
     return [
         node["id"]
         for node in nodes

@@ -72,7 +72,7 @@ class Settlement(NamedTuple):
         used: ``[name, units]`` for each estimate that an actual cost replaces.
         is_unused: Whether to refund the whole charge.
         pause: ``[name, key, duration_ms]`` of a limit to pause. The limits that ``used`` lacks are then refunded.
-        error: The exception from which the call raised ``Snooze``. It needs ``SNOOZE_ERRORS_FEATURE``.
+        error: The exception from which the call raised ``Snooze``.
     """
 
     id: bytes

@@ -41,7 +41,7 @@ class FailureBody(NamedTuple):
         is_permanent: Whether the task must not be retried.
         retry_after_ms: A delay that replaces the backoff, or None.
         is_unmet: The cause of a permanent failure, which ``final_reason`` names.
-        facts: None if the worker or the broker is too old for them.
+        facts: None if the worker reported none.
         is_shared: Whether the task's whole batch failed.
     """
 

@@ -185,7 +185,7 @@ class NodeStatus(TypedDict, total=False):
     page: str | None
     certificate_ends_ms: int | None
     warnings: list[str]
-    warning_levels: list[WarningLevel]  # By position, because older nodes show this field to restricted API keys.
+    warning_levels: list[WarningLevel]  # One for each warning.
     public_warnings: list[str]  # The warnings that a restricted API key may see. Only nodes exchange this field.
     clients_without_key: int
     without_leader_ms: int | None
@@ -224,7 +224,7 @@ class ClusterStatus(TypedDict):
     cluster: ClusterInfo
     may_lose: int  # The number of further node failures that the cluster tolerates.
     nodes: list[NodeStatus]
-    # The settings that limit how many tasks are kept. Older nodes and clusters that are forming omit some or all.
+    # The settings that limit how many tasks are kept. A cluster that is forming omits them.
     retention: NotRequired[dict[str, int]]
     lost_workers: NotRequired[list[LostWorker]]  # Absent if there are none, and for a restricted API key.
 
@@ -254,7 +254,7 @@ class NodeStats(TypedDict):
     requests: int
     leases_expired: int
     stale_results: int
-    key_value_usage: int  # In byte-seconds per task. Brokers before 0.7.0 omit it.
+    key_value_usage: int  # In byte-seconds per task.
     submit_seconds: HistogramValues
     claim_wait_seconds: HistogramValues
     disk_free_bytes: int

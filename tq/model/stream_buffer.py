@@ -62,7 +62,7 @@ class StreamBuffer:
         """Add a partial result that a task has published. An empty message marks the end of one run of the task.
 
         ``source`` identifies the step execution that produced the result. Results from an outdated execution are
-        dropped. Workers before 0.4.0 report no source, so their results are always kept.
+        dropped. A result without a source is always kept.
         """
         if not message:
             self._add(StreamEntry(EntryKind.END, None, b""))

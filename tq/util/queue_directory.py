@@ -34,7 +34,7 @@ ADMIN_KEY: Final = "admin.key"
 IDENTITY: Final = "identity"  # Every broker's data directory has this file.
 READY: Final = "ready"  # A starting broker writes either this word or its error to standard output.
 
-IS_DRAINING: Final = 1  # The worker has started a graceful shutdown. 0.11.0 reads any flag as this one.
+IS_DRAINING: Final = 1  # The worker has started a graceful shutdown.
 IS_DEBUGGED: Final = 2  # A debugger may stop all of the worker's threads.
 
 SETTING_PREFIXES: Final = (
@@ -76,7 +76,7 @@ class FileLock:
 class BrokerRecord(NamedTuple):
     """The description of the broker that served the directory last.
 
-    Keep writing every field, because 0.11.0 requires them all. A new field needs a default for older records.
+    A new field needs a default for older records.
 
     Attributes:
         settings: Its ``TQ_SECTION__KEY`` variables. They are stored because any command can start the next broker,

@@ -22,7 +22,6 @@ from tq.model.enums import NO_PARTS
 from tq.protocol.addresses import is_embedded, split_addresses
 from tq.protocol.messages import ACTING_USER, FORWARDED_FOR
 from tq.system import Clock
-from tq.web.ui.site import identify_visitor
 
 T = TypeVar("T")
 
@@ -90,7 +89,7 @@ class BriefConnections:
         """Send the first request. If that is slow, later clients start with the next node instead of a frozen one."""
         addresses, started_s = self._addresses, anyio.current_time()
         try:
-            return await identify_visitor(client)
+            return await client.who_am_i()
         finally:
             if anyio.current_time() - started_s > SLOW_CONNECT_S:
                 self._addresses = [*addresses[1:], addresses[0]]

@@ -25,41 +25,39 @@ class Release:
         formats: The newest log entry format that it supports.
         has_workflows: It has workflows, schedules, groups, limits, API keys, notes and the web UI.
         has_steps: It has durable tasks.
-        has_worker_metrics: Its workers serve metrics.
     """
 
     commit: str
     formats: int
     has_workflows: bool
     has_steps: bool = False
-    has_worker_metrics: bool = False
 
 
 FIRST = Release("be9228d", 2, has_workflows=False)  # 0.1.0: store format 1, protocol 1
 SECOND = Release("25ce1269", 3, has_workflows=True)  # 0.2.0: backup format 1
 THIRD = Release("440c2742", 4, has_workflows=True, has_steps=True)  # 0.3.0: step records, the outbox table
 # 0.4.0: checked histories, signals
-FOURTH = Release("98f96599", 5, has_workflows=True, has_steps=True, has_worker_metrics=True)
+FOURTH = Release("98f96599", 5, has_workflows=True, has_steps=True)
 # 0.5.0: named limits, batches, hooks, tombstones
-FIFTH = Release("cd9c1515", 6, has_workflows=True, has_steps=True, has_worker_metrics=True)
+FIFTH = Release("cd9c1515", 6, has_workflows=True, has_steps=True)
 # 0.6.0: manifests, store format 2
-SIXTH = Release("59c438d4", 7, has_workflows=True, has_steps=True, has_worker_metrics=True)
+SIXTH = Release("59c438d4", 7, has_workflows=True, has_steps=True)
 # 0.7.0: crash suspects, repair of corrupt nodes
-SEVENTH = Release("e62c233f", 8, has_workflows=True, has_steps=True, has_worker_metrics=True)
+SEVENTH = Release("e62c233f", 8, has_workflows=True, has_steps=True)
 # 0.8.0: `wait_for_cleanup`
-EIGHTH = Release("aba00450", 9, has_workflows=True, has_steps=True, has_worker_metrics=True)
+EIGHTH = Release("aba00450", 9, has_workflows=True, has_steps=True)
 # 0.9.0: editions
-NINTH = Release("12940072", 10, has_workflows=True, has_steps=True, has_worker_metrics=True)
+NINTH = Release("12940072", 10, has_workflows=True, has_steps=True)
 # 0.10.0: whole-workflow cancellation and retry
-TENTH = Release("9a60a3b5", 11, has_workflows=True, has_steps=True, has_worker_metrics=True)
+TENTH = Release("9a60a3b5", 11, has_workflows=True, has_steps=True)
 # 0.11.0: embedded mode, `update`
-ELEVENTH = Release("f256ed65", 12, has_workflows=True, has_steps=True, has_worker_metrics=True)
+ELEVENTH = Release("f256ed65", 12, has_workflows=True, has_steps=True)
 # 0.12.0: stored logs
-TWELFTH = Release("1df5c976", 12, has_workflows=True, has_steps=True, has_worker_metrics=True)
+TWELFTH = Release("1df5c976", 12, has_workflows=True, has_steps=True)
 # 0.13.0: `map` and its results file, connection URLs
-THIRTEENTH = Release("9126c00b", 12, has_workflows=True, has_steps=True, has_worker_metrics=True)
+THIRTEENTH = Release("9126c00b", 12, has_workflows=True, has_steps=True)
 # 0.14.0: the oldest release whose processes work together with the current ones
-FOURTEENTH = Release("d34b43fe", 13, has_workflows=True, has_steps=True, has_worker_metrics=True)
+FOURTEENTH = Release("d34b43fe", 13, has_workflows=True, has_steps=True)
 RELEASES = [
     FIRST,
     SECOND,

@@ -1,8 +1,11 @@
 """Prints the public interface of the tq version on ``sys.path`` as JSON. Run it as ``python surface.py``.
 
-It also runs against old releases, so it imports only ``tq`` and its dependencies. The output has two maps, both keyed
-by location, such as ``tq.Client.submit()`` or ``tq submit``. The first lists the facts that a program can rely on,
-such as names, positions, types and defaults. The second lists what a program must provide.
+It also runs against the previous release, so it imports only ``tq`` and its dependencies. With ``--settings``, it
+prints only the settings, and runs against every release.
+
+The output has two maps, both keyed by location, such as ``tq.Client.submit()`` or ``tq submit``. The first lists the
+facts that a program can rely on, such as names, positions, types and defaults. The second lists what a program must
+provide.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import enum
 import inspect
 import json
+import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from importlib import import_module, resources
@@ -60,10 +64,6 @@ def collect_call(location: str, call: Any) -> None:
         parameters = list(inspect.signature(call).parameters.values())
     except (TypeError, ValueError):
         return
-    # A renamed parameter is reported under its old name, which must keep working.
-    renamed = getattr(call.__init__ if inspect.isclass(call) else call, "renamed_parameters", {})
-    old_names = {new: old for old, new in renamed.items()}
-    parameters = [parameter.replace(name=old_names.get(parameter.name, parameter.name)) for parameter in parameters]
     offered[f"{location}()"].add("async def" if inspect.iscoroutinefunction(call) else "def")
     for position, parameter in enumerate(parameters):
         if parameter.name.startswith("_"):
@@ -93,10 +93,7 @@ def collect_modules() -> None:
 
     settings.configure(INSTALLED_APPS=["django_tasks"])
     for name in MODULES:
-        try:
-            module = import_module(name)
-        except ImportError:
-            continue  # This version does not have the module.
+        module = import_module(name)
         public = getattr(module, "__all__", None) or [
             member
             for member, obj in vars(module).items()
@@ -104,7 +101,7 @@ def collect_modules() -> None:
             and getattr(obj, "__module__", None) == name
             and not isinstance(obj, TypeVar | ParamSpec)
         ]
-        for member in [*public, *getattr(module, "_RENAMED", ())]:
+        for member in public:
             collect_python(f"{name}.{member}", getattr(module, member))
 
 
@@ -153,11 +150,9 @@ def collect_configuration() -> None:
 
 
 def collect_http() -> None:
-    try:
-        openapi = import_module("tq.web.openapi")  # Since 0.4.0, this path is an alias.
-    except ImportError:
-        return
-    document = (getattr(openapi, "build_document", None) or openapi.document)()  # renamed in 0.4.0
+    from tq.web.api.openapi import build_document
+
+    document = build_document()
     schemas = document["components"]["schemas"]
     for path, methods in document["paths"].items():
         for method, operation in methods.items():
@@ -202,8 +197,6 @@ def collect_grpc() -> None:
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
     descriptors = resources.files("tq") / "web" / "tq.protoset"
-    if not descriptors.is_file():
-        return
     for file in FileDescriptorSet.FromString(descriptors.read_bytes()).file:
         for service in file.service:
             for method in service.method:
@@ -232,20 +225,19 @@ def collect_grpc_types(scope: str, messages: Any, enums: Any) -> None:
 def collect_protocol() -> None:
     from tq.protocol import messages
 
-    for name in [*vars(messages), *getattr(messages, "_RENAMED", ())]:
-        message = getattr(messages, name)
+    for name, message in vars(messages).items():
         if inspect.isclass(message) and issubclass(message, messages.Message) and attrs.has(message):
-            old_names = {new: old for old, new in getattr(message.__init__, "renamed_parameters", {}).items()}
-            for position, field in enumerate(attrs.fields(message)):
-                for field_name in {field.name, old_names.get(field.name, field.name)}:
-                    offered[f"message {name}"].add(f"{position} {field_name}")
+            offered[f"message {name}"].update(
+                f"{position} {field.name}" for position, field in enumerate(attrs.fields(message))
+            )
 
 
 if __name__ == "__main__":
-    collect_modules()
-    collect_commands()
     collect_configuration()
-    collect_http()
-    collect_grpc()
-    collect_protocol()
+    if "--settings" not in sys.argv:
+        collect_modules()
+        collect_commands()
+        collect_http()
+        collect_grpc()
+        collect_protocol()
     print(json.dumps([{location: sorted(names) for location, names in side.items()} for side in (offered, required)]))

@@ -53,8 +53,6 @@ class DurableTaskRig:
         """The records, except for the START row."""
         return [record for _, row in self.rows if (record := decode(row)).kind is not Kind.START]
 
-    supports_steps = True
-    supports_values = True
     suspend_after_ms = 0
 
     def report_progress(self, context: Context) -> None: ...

@@ -318,20 +318,6 @@ def test_watch_follows_the_replacement_of_a_debounced_task(shop):
     assert list(shop.stage.watch(first)) == ["second"]
 
 
-def test_task_is_postponed_until_the_brokers_support_values(shop, monkeypatch):
-    @shop.app.task(name="order")
-    def order() -> None:
-        shop.stage.set("done")
-
-    with monkeypatch.context() as old_brokers:
-        old_brokers.setattr("tq.worker.core.VALUES_FEATURE", "unknown")
-        handle = shop.start(order)
-        shop.broker.advance(1)
-    assert (handle.status().state, handle.status().snoozes, shop.published) == ("scheduled", 1, [])
-    handle.result(timeout=600)
-    assert (handle.status().attempt, shop.published) == (1, ["done"])
-
-
 def test_running_task_publishes_within_300_ms(shop):
     @shop.app.task(name="order")
     async def order() -> None:

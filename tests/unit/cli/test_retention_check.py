@@ -9,14 +9,13 @@ from tests.unit.cli.fake import FakeClient
 from tq.cli.retention_check import check_retention
 from tq.client import sync_client
 from tq.client.models import History, QueueInfo, QueueSettings
-from tq.errors import Unsupported
-from tq.observability.sizing import IDEMPOTENCY_KEY_BYTES, OLD_TOMBSTONE_BYTES, TOMBSTONE_BYTES
+from tq.errors import PermissionDenied
+from tq.observability.sizing import IDEMPOTENCY_KEY_BYTES, TOMBSTONE_BYTES
 
 GIB = 2**30
 DAY_MS = 86_400_000
 HOUR = 60  # The history of a day has one step per minute.
 DEFAULTS = {"finished_keep_ms": DAY_MS, "finished_keep_tasks": 1_000_000, "dead_keep_ms": 30 * DAY_MS}
-OLD_DEFAULTS = {"finished_keep_ms": DAY_MS, "dead_keep_ms": 30 * DAY_MS}
 
 
 def history(rates, dead_share=0.0):
@@ -48,16 +47,14 @@ def check(monkeypatch):
         **responses,
     ):
         monkeypatch.setattr(sync_client, "client_method", lambda _operation: lambda *_arguments: tombstone_keep_ms)
-        tombstone_bytes = OLD_TOMBSTONE_BYTES if retention is OLD_DEFAULTS else TOMBSTONE_BYTES
-        used = 2**20 + tasks * task_bytes + tombstones * (tombstone_bytes + bool(keys) * IDEMPOTENCY_KEY_BYTES)
+        used = 2**20 + tasks * task_bytes + tombstones * (TOMBSTONE_BYTES + bool(keys) * IDEMPOTENCY_KEY_BYTES)
         rows = {"tasks": tasks, "tombstones": tombstones, "keys": keys}
         store = {"used_bytes": used, "file_bytes": used + unused_bytes, "rows": rows}
-        if retention is not OLD_DEFAULTS:
-            rows["tombstones"] //= 100  # A row is a block of tombstones.
-            store["table_bytes"] = defaultdict(
-                int, specs=2**20 + tasks * task_bytes, tombstones=tombstones * TOMBSTONE_BYTES
-            )
-            store["table_bytes"].update(other_tables)
+        rows["tombstones"] //= 100  # A row is a block of tombstones.
+        store["table_bytes"] = defaultdict(
+            int, specs=2**20 + tasks * task_bytes, tombstones=tombstones * TOMBSTONE_BYTES
+        )
+        store["table_bytes"].update(other_tables)
         stats = {"store": store, "raft": {"journal_bytes": 0}, "tasks": {"completed": tasks}, **dict(other_stats)}
         nodes = [
             {"id": f"n{number}", "disk_free_bytes": gib and (gib + 1) * GIB, "disk_free_min_bytes": GIB}
@@ -140,12 +137,7 @@ def test_queue_retention_replaces_the_cluster_settings(check):
     assert "tq queues set" in check([100] * HOUR, task_bytes=600, own_queue=QueueSettings(finished_keep=30 * 86_400))
 
 
-def test_older_broker_is_assumed_to_have_the_default_limit_until_it_purges(check):
-    assert read_suggestions(check([100] * HOUR, retention=OLD_DEFAULTS)).keys() == {"finished_keep_tasks"}
-    assert check([100] * HOUR, retention=OLD_DEFAULTS, tombstones=350_000) is None
-
-
-@pytest.mark.parametrize("responses", [{"history": Unsupported("unknown request")}, {"stats": {"tasks": {}}}])
+@pytest.mark.parametrize("responses", [{"history": PermissionDenied("not allowed")}, {"stats": {"tasks": {}}}])
 def test_no_warning_if_the_broker_or_the_key_withholds_data(check, responses):
     assert check([100] * HOUR, **responses) is None
 

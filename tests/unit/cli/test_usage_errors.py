@@ -59,14 +59,8 @@ def test_names_are_stripped_of_white_space() -> None:
     assert (args[0], fields["queue"], fields["tags"]) == ("echo", "mail", ["a b"])
 
 
-@pytest.mark.parametrize(
-    "error",
-    [
-        REFUSED("timeout_ms", 0, "any wording", range=[1, 86_400_000]),
-        REFUSED("timeout_ms", 0, "must be a whole number 1 to 86400000"),  # From an older node.
-    ],
-)
-def test_millisecond_limits_are_shown_as_durations(error: Exception) -> None:
+def test_millisecond_limits_are_shown_as_durations() -> None:
+    error = REFUSED("timeout_ms", 0, "any wording", range=[1, 86_400_000])
     result = run(FakeClient(set_queue=error), "queues", "set", "mail", "--attempt-timeout", "0")
     assert result.stderr == "tq: invalid --attempt-timeout '0': must be between 1ms and 1d\n"
 

@@ -70,6 +70,10 @@ class MachineBroker:
             case m.TaskResult():
                 items = apply(c.Report(request.session, request.items, 0))
                 return m.ResultReply(rid, self.machine.index, items)
+            case m.HoldUndos():
+                return m.HoldUndosReply(rid)
+            case m.Progress():
+                return m.ProgressReply(rid)
             case m.CancelTask():
                 items = apply(c.Cancel(request.ids, request.grace_ms))
                 return m.CancelReply(rid, self.machine.index, items)
@@ -124,15 +128,9 @@ class MachineBroker:
         is_retry = isinstance(request, m.RetryTasks)
         reply = m.RetryReply if is_retry else m.PurgeReply
         delay_ms = request.delay_ms if isinstance(request, m.RetryTasks) else 0
-        if request.ids is not None:
-            if is_retry:
-                kind = c.RetryAlone if request.alone else c.Retry  # type: ignore[union-attr]
-                items = self.apply(kind(request.operation, request.ids, delay_ms))
-            else:
-                items = self.apply(c.Purge(request.operation, request.ids))
-            return reply(request.rid, self.machine.index, items, None)
-        filter_ = queries.filter_to_command(request.filter or {})
-        job = self.apply(c.JobStart(request.operation, 0 if is_retry else 1, filter_, request.limit, delay_ms))
-        if not job[4]:
-            self.apply(c.JobStep(request.operation, self.job_slice))
-        return reply(request.rid, self.machine.index, None, job)
+        if is_retry:
+            kind = c.RetryAlone if request.alone else c.Retry  # type: ignore[union-attr]
+            items = self.apply(kind(request.operation, request.ids, delay_ms))
+        else:
+            items = self.apply(c.Purge(request.operation, request.ids))
+        return reply(request.rid, self.machine.index, items, None)

@@ -17,7 +17,7 @@ from tq import Client, limits
 from tq.client import celery_tasks
 from tq.client.decode import PREVIEW_CHARS_MAX, preview_arguments
 from tq.contrib.celery_transport.messages import decode_message
-from tq.errors import PermissionDenied, Unsupported, to_wire
+from tq.errors import PermissionDenied, to_wire
 from tq.protocol import messages as m
 
 
@@ -151,18 +151,15 @@ def test_result_comes_from_celerys_backend() -> None:
         assert (info.result, info.celery.state) == (None, None)
 
 
-def test_list_includes_arguments_if_the_broker_supports_it() -> None:
+def test_list_includes_arguments_on_request() -> None:
     requests = []
 
     def answer(request: Any) -> m.Message:
         requests.append(request.payload_bytes)
-        if request.payload_bytes and len(requests) > 1:
-            return m.ErrorReply(request.rid, to_wire(Unsupported("LIST_TASKS has 8 fields: this broker knows 7")))
         start = {"payload_start": payload((20, 22))} if request.payload_bytes else {}
         return m.ListReply(request.rid, 1, [{**TASK, **start}], None)
 
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         assert [task.arguments for task in client.list(arguments=True).tasks] == ["20, 22"]
-        assert [task.arguments for task in client.list(arguments=True).tasks] == [None]
         assert [task.arguments for task in client.list().tasks] == [None]
-    assert requests == [4096, 4096, 0, 0]
+    assert requests == [4096, 0]

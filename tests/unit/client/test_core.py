@@ -10,8 +10,6 @@ from tests.unit.client.rig import CoreRig
 from tq.client import core as c
 from tq.client.calls import OUTCOME_UNKNOWN_ADVICE, Call, Subscription
 from tq.client.core import Close, Connect, State, Wait
-from tq.client.limit_offers import Offer
-from tq.client.parent_task import WithParent
 from tq.errors import (
     Backpressure,
     BrokerUnavailable,
@@ -28,7 +26,6 @@ from tq.errors import (
 from tq.protocol import messages as m
 from tq.protocol.addresses import DISCOVERED_TIMEOUT_MS
 from tq.protocol.connection import BrokerConnection
-from tq.protocol.event_filter import EventFilter
 from tq.protocol.peer import (
     CONNECT_TIMEOUT_MS,
     IDLE_PING_AFTER_MS,
@@ -782,20 +779,6 @@ def test_events_are_delivered_once() -> None:
     assert delivered == [[row(5, 0), row(5, 1)], [row(6, 0)]]
 
 
-def test_subscription_drops_its_filter_for_an_old_broker() -> None:
-    rig = CoreRig()
-    delivered: list[object] = []
-    call = rig.core.subscribe(Subscription(None, None, delivered.append, event_filter=EventFilter("mail")), None)
-    rig.connect()
-    (request,) = rig.read()
-    assert request.only == ["mail", None, []]
-    rig.reply_error(request.rid, Unsupported("SUBSCRIBE has 4 fields: this broker knows 3 of them"))
-    (again,) = rig.read()
-    assert (again.rid, again.only) == (request.rid, None)
-    rig.reply(m.SubscribeReply(again.rid, 4, True), m.Event(again.rid, [row(5, 0)]))
-    assert (call.done, call.error, delivered) == (True, None, [[row(5, 0)]])
-
-
 def test_subscription_resumes_after_its_last_event() -> None:
     rig = CoreRig()
     subscription, delivered, request = subscribed(rig)
@@ -937,22 +920,3 @@ def test_long_polls_leave_capacity_for_other_calls_and_are_all_served() -> None:
         rig.reply(*[m.ValuesReply(request.rid, 1, "work", 1, [], None) for request in requests])
         served += len(requests)
     assert served == sum(poll.done for poll in polls) == extra - 1
-
-
-def test_submission_is_repeated_without_its_parent_at_an_old_broker() -> None:
-    rig = CoreRig()
-    call = rig.core.start(WithParent(lambda rid: m.SubmitTask(rid, [b"spec"]), bytes(16)), None)
-    rig.connect()
-    for parent in (bytes(16), None):
-        (request,) = rig.read()
-        assert (request.specs, request.parent) == ([b"spec"], parent)
-        rig.reply_error(request.rid, Unsupported("too many fields"))
-    assert isinstance(call.error, Unsupported)
-
-
-def test_limit_is_not_offered_to_an_old_broker() -> None:
-    rig = CoreRig()
-    rig.core.start(Offer("api", "rate", "1/s"), None)
-    rig.core.start(lambda rid: m.SubmitTask(rid, [b"spec"]), None)
-    rig.connect()
-    assert list(map(type, rig.read())) == [m.SubmitTask]

@@ -162,10 +162,9 @@ def test_conflict_names_the_existing_task() -> None:
     assert error.detail == {"id": other_id, "state": "completed"}
 
 
-def test_changes_jobs_and_events_are_decoded() -> None:
+def test_changes_and_events_are_decoded() -> None:
     assert models.Changed.of(ID, [5, None]) == models.Changed(TEXT, "cancelled")
     assert isinstance(models.Changed.of(ID, [None, to_wire(NotFound("no"))]).error, NotFound)
-    assert models.Job.of([ID, 1, 3, 4, True]) == models.Job(TEXT, "purge", 3, 4, True)
     event = models.TaskEvent.of([9, 2, 4, ID, 1500, "default", "echo", 5, None])
     assert (event.kind, event.position, event.time, event.id) == ("completed", (9, 2), 1.5, TEXT)
 

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.observability.sample_clusters import DOWN, GIB, THREE, cluster, copy
 from tq.observability.node_diagnostics import describe_membership, find_node_problems, format_headline
 
-EMPTY_IN_0_3_0 = "n3 has another data directory [...]. If that is lost, run tq cluster add n3; or stop the node"
+EMPTY_REASON = "n3 has another data directory [...]. If that is lost, run tq cluster add n3; or stop the node"
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,6 @@ def test_membership_is_described(node: dict[str, Any], expected: str) -> None:
         (cluster(*THREE, n3=DOWN), "node_down", "tq cluster add NODE"),
         (cluster(*THREE, "votes", "votes", n3=DOWN), "node_down", "tq cluster remove n3"),
         (cluster(*THREE, "spare", n3=DOWN), "node_down", "tq cluster remove n3"),
-        (cluster(*THREE, n3={**DOWN, "reason": EMPTY_IN_0_3_0}), "node_down", "tq cluster add n3"),
         (cluster(*THREE, "spare", "spare", n3=DOWN, n4={"copy": copy()}), "node_down", "tq cluster remove n3"),
         (cluster(*THREE, "spare", n4=DOWN), "node_down", "tq cluster remove n4"),
         (cluster("votes", "votes"), "even", "tq cluster add NODE"),
@@ -140,8 +139,8 @@ def test_peer_list_with_future_nodes_is_not_reverted() -> None:
     ("kind", "reason", "command"),
     [
         ("empty", "any wording", "tq cluster add n3"),
-        ("duplicate", EMPTY_IN_0_3_0, "tq cluster-status"),
-        ("other", EMPTY_IN_0_3_0, "tq cluster add NODE"),
+        ("duplicate", EMPTY_REASON, "tq cluster-status"),
+        ("other", EMPTY_REASON, "tq cluster add NODE"),
     ],
 )
 def test_the_kind_of_a_rejection_decides_the_advice(kind: str, reason: str, command: str) -> None:
@@ -176,8 +175,7 @@ def test_unreachable_node_may_be_partitioned(extra: tuple[str, ...], down: str, 
     [
         (["a", "b", "c"], ["urgent", "warning", "note"], ["now", "today", "today"]),
         (["a"], ["urgent", "note"], ["now"]),
-        (["a", "the certificate in tls.ca_file has expired. Issue a new one"], None, ["today", "now"]),
-        (["the certificate in tls.cert_file expires in 0 days. Issue a new one"], None, ["today"]),
+        (["a"], None, ["today"]),
     ],
 )
 def test_urgency_of_warnings(warnings: list[str], levels: list[str] | None, urgencies: list[str]) -> None:

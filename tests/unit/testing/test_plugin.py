@@ -106,7 +106,7 @@ def test_plugin_imports_lazily(module: str) -> None:
     loaded = json.loads(done.stdout)
     assert {name for name in loaded if name.split(".")[0] == "tq"} <= {
         "tq",
-        "tq._compat",
+        "tq._stored_paths",
         "tq.testing",
         "tq.testing.plugin",
     }

@@ -50,10 +50,8 @@ class CoreRig:
         drain_ms: int = 60_000,
         has_others: bool = False,
         handlers: Handlers | None = None,
-        features: list[str] | None = None,
         **more: Any,
     ) -> None:
-        self.features = features or []  # The broker's features.
         self.clock = VirtualClock()
         settings = WorkerSettings("w", ["default"], concurrency, drain_ms, {"pid": 1}, has_others, **more)
         self.core = WorkerCore(settings, handlers or create_handlers(), self.clock, SeededRandom(7))
@@ -67,7 +65,7 @@ class CoreRig:
     def connect(self, ahead_ms: int = 0) -> None:
         """Complete a handshake. ``ahead_ms`` is how far the cluster's clock is ahead of the worker's."""
         time_ms = self.clock.wall_ms() + ahead_ms
-        hello = m.HelloReply(0, 1, self.features, {}, 1_000, b"C" * 16, "n1", "n1:1", "tq/test", time_ms)
+        hello = m.HelloReply(0, 1, [], {}, 1_000, b"C" * 16, "n1", "n1:1", "tq/test", time_ms)
         self.core.on_connected(hello)
 
     def open(self) -> m.ClaimTask:

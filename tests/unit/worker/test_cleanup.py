@@ -24,7 +24,8 @@ def outlast_drain(type_: str = "p") -> tuple[CoreRig, RunningAttempt]:
     rig.core.drain()
     rig.advance(99)
     assert (attempt.context.draining, rig.stopped) == (True, [])
-    assert rig.advance(1) == []
+    (hold,) = rig.advance(1)
+    rig.core.on_message(m.HoldUndosReply(hold.rid))
     assert rig.stopped == [attempt]
     return rig, attempt
 

@@ -101,7 +101,7 @@ def test_grant_becomes_an_attempt_with_its_context() -> None:
 
 
 def test_claims_never_exceed_free_slots() -> None:
-    rig = CoreRig(concurrency=3)
+    rig = CoreRig(concurrency=3, prefetch_max=0)
     first, _second = rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2))
     claim = only_message(rig.last_output, m.ClaimTask)
     assert (claim.seq, claim.max_n) == (2, 1)
@@ -166,12 +166,11 @@ def test_registration_is_repeated_after_reconnecting() -> None:
     assert rig.expect_message(m.RegisterWorker).session == first.session
 
 
-@pytest.mark.parametrize(("features", "outcome"), [(["slots"], UNSTARTED), ([], RELEASE)])
-def test_unstarted_outcome_requires_broker_support(features: list[str], outcome: int) -> None:
-    rig = CoreRig(features=features)
+def test_unstarted_outcome_is_reported() -> None:
+    rig = CoreRig()
     [attempt] = rig.reply_with_grants(rig.open(), create_grant(1, "p"))
     rig.core.on_finished(attempt, (UNSTARTED, None))
-    assert reports(rig.step()) == [[1, outcome]]
+    assert reports(rig.step()) == [[1, UNSTARTED]]
 
 
 def test_grant_of_an_unregistered_type_is_released() -> None:
@@ -310,7 +309,7 @@ def test_rejected_batch_is_resent_item_by_item() -> None:
     rig.acknowledge(singles[0])
     rig.acknowledge(singles[2])
     instead = only_message(rig.reject(singles[1].rid, PayloadTooLarge("no room")), m.TaskResult)
-    ((id, _fence, outcome, (error, permanent, _after)),) = instead.items
+    ((id, _fence, outcome, (error, permanent, *_rest)),) = instead.items
     assert (id, outcome, error[0], permanent) == (task_id(2), FAIL, "OutcomeRefused", True)
     assert "no room" in error[1]
     assert [values["id"] for event, values in rig.log_events if event == "broker rejected an outcome"] == [
@@ -360,6 +359,8 @@ class RejectingBroker:
                 self.rig.core.on_message(m.PingReply(message.rid, 1))
             elif not isinstance(message, m.TaskResult):
                 others.append(message)
+                if ms and isinstance(message, m.ClaimTask):
+                    self.rig.core.on_message(m.ClaimReply(message.rid, 1, []))
             elif self.is_refusing and any(item[0] == task_id(1) and item[2] != RELEASE for item in message.items):
                 messages += self.rig.reject(message.rid, self.error)
             else:
@@ -398,13 +399,13 @@ def test_repeated_internal_error_becomes_a_retryable_failure() -> None:
         broker.serve([], 100)
     broker.is_refusing = False
     broker.serve([], 60_000)
-    (((_id, _fence, outcome, (error, is_permanent, _after)),)) = broker.taken
+    (((_id, _fence, outcome, (error, is_permanent, *_rest)),)) = broker.taken
     assert (outcome, error[0], is_permanent) == (FAIL, "OutcomeRefused", False)
     assert "a bug" in error[1]
 
 
 def test_result_keeps_its_lease_while_the_disk_is_full() -> None:
-    rig = CoreRig(concurrency=1)
+    rig = CoreRig(concurrency=1, prefetch_max=0)
     broker = RejectingBroker(rig, DiskFull("no room", retry_after=2))
     claim = rig.open()
     for number in range(1, 30):
@@ -413,7 +414,7 @@ def test_result_keeps_its_lease_while_the_disk_is_full() -> None:
         claim = only_message(broker.serve(rig.step()), m.ClaimTask)
         assert [item[1] for item in broker.taken] == list(range(2, number + 1))
         assert list(rig.core.attempts.leased) == [1]
-    broker.serve([], 600_000)
+    broker.serve([claim], 600_000)
     assert list(rig.core.attempts.leased) == [1], "however long it takes"
     broker.is_refusing = False
     broker.serve([], 200_000)
@@ -921,7 +922,7 @@ def test_failed_attempt_is_reported_and_logged() -> None:
     (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
     rig.core.on_finished(attempt, build_failure("ValueError", "no", "trace", retry_after_ms=5))
     (item,) = only_message(rig.step(), m.TaskResult).items
-    assert item == [task_id(1), 1, FAIL, [["ValueError", "no", "trace"], False, 5]]
+    assert item == [task_id(1), 1, FAIL, [["ValueError", "no", "trace"], False, 5, None, ["", False]]]
     assert rig.core.stats().failed == 1
     ((event, values),) = [note for note in rig.log_events if "attempt" in note[0]]
     assert (event, values["type"], values["error"]) == ("attempt failed", "t", "ValueError: no")

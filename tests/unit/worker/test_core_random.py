@@ -57,6 +57,10 @@ class Broker:
                 return self._claim(request)
             case m.Queues():
                 return m.QueuesReply(rid, 1, [])
+            case m.HoldUndos():
+                return m.HoldUndosReply(rid)
+            case m.Progress():
+                return m.ProgressReply(rid)
             case m.Ping():
                 return m.PingReply(rid, 1)
         raise AssertionError(request)
@@ -100,7 +104,9 @@ class Broker:
 class Run:
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)
-        self.rig = CoreRig(concurrency=SLOTS, drain_ms=20_000, features=["slots"] if self.chance.random() < 0.7 else [])
+        self.rig = CoreRig(
+            concurrency=SLOTS, drain_ms=20_000, **({} if self.chance.random() < 0.7 else {"prefetch_max": 0})
+        )
         self.broker = Broker(self.chance)
         self.requests: list[m.Message] = []  # In flight.
         self.answers: list[m.Message] = []

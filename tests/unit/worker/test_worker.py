@@ -443,7 +443,6 @@ def test_prefetched_tasks_behind_a_blocked_loop_are_released(inside: Broker, mon
     handlers.register("quick", quick)
     handlers.register("hold", hold)
     with FakeBroker(inside) as broker, Client(broker.address) as client:
-        broker.features = ["slots"]
         held = submit(client, "hold")
         behind = [submit(client, "quick") for _ in range(100)]
 

@@ -5,9 +5,9 @@ The commands only request a change and watch it. The leader completes the change
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn, cast
+from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 
 import typer
 
@@ -31,8 +31,7 @@ from tq.cli.options import completion
 from tq.cli.output import render
 from tq.cli.output.progress import REPORT_INTERVAL_S
 from tq.cli.wait_ready import POLL_INTERVAL_S, normalize_status
-from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsupported
-from tq.model import legacy_text
+from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError
 from tq.model.catch_up import find_leader, list_catching_up
 from tq.model.enums import MembershipStatus, RejectionKind, join_names
 from tq.model.status import ClusterStatus, NodeStatus
@@ -43,7 +42,6 @@ from tq.observability.node_diagnostics import (
     find_corrupt_nodes,
     find_node_problems,
     find_rejection,
-    format_reason,
     get_removed_responder,
     is_down,
     list_newcomers,
@@ -212,7 +210,7 @@ class MembershipCommand:
             status = self._fetch_status()
             newcomers = cast(list[NodeStatus], list_newcomers(status))  # Their fields are a subset.
             nodes = [node for node in [*status["nodes"], *newcomers] if node["id"] in self.nodes]
-            all_were_tried = not any(map(_is_untried, nodes))
+            all_were_tried = not any(node.get("is_untried") for node in nodes)
             has_timed_out = self._env.now() >= started_at + (
                 NEW_NODE_TIMEOUT_S if all_were_tried else REACHABILITY_TIMEOUT_S
             )
@@ -223,10 +221,7 @@ class MembershipCommand:
 
     def fetch_plan(self, *, add: Sequence[str] = (), remove: Sequence[str] = ()) -> Plan:
         """Ask the leader which voter sets a change would pass through, without changing anything."""
-        try:
-            plan: Plan = self._retry(partial(self._client.plan_nodes, add=add, remove=remove))
-        except Unsupported as error:
-            fail(f"{error.message}. Upgrade the nodes first with `tq cluster roll`")
+        plan: Plan = self._retry(partial(self._client.plan_nodes, add=add, remove=remove))
         return plan
 
     def print_plan(self, plan: Plan, dry_run: bool) -> bool:
@@ -283,10 +278,6 @@ class MembershipCommand:
         """Request the repair of a corrupt member, and wait until it has copied all data."""
 
         def is_repaired(plan: Plan, status: ClusterStatus) -> bool:
-            # A corrupt leader may have had to hand over to an old node, which accepts the request and does nothing.
-            leader = find_leader(status["nodes"])
-            if leader is not None and leader.get("corrupt_nodes") is None and node in find_corrupt_nodes(status):
-                _fail_unreported(node)
             # A node that restarts before it has moved its files returns with a directory that is not admitted yet.
             connections = [(member["peers"] or {}).get(node, {}) for member in status["nodes"]]
             if any(connection.get("refused_kind") == RejectionKind.EMPTY for connection in connections):
@@ -325,7 +316,7 @@ class MembershipCommand:
             fail("the cluster continues the change. `tq cluster-status` shows its progress", EXIT_INTERRUPTED)
 
     def _fetch_status(self) -> ClusterStatus:
-        """Fetch the cluster's status, and fill in any fields that older brokers omit."""
+        """Fetch the cluster's status, and fill in the fields of unreachable nodes."""
         status = normalize_status(self._client.cluster_status())
         self._commit_index = max([self._commit_index, *(node["commit"] or 0 for node in status["nodes"])])
         return status
@@ -357,11 +348,14 @@ def _check_running(status: ClusterStatus, members: Collection[str]) -> None:
     """Exit with an error if one of the existing ``members`` is down or corrupt, and adding it would change nothing."""
     for node in status["nodes"]:
         if node["id"] in members and node["id"] in find_corrupt_nodes(status):
-            _fail_unreported(node["id"])
+            fail(
+                f"cannot repair {node['id']}: the leader has no report of its corruption yet. Its data was not "
+                "changed. Try again"
+            )
         if node["id"] in members and is_down(node):
             fail(
                 f"cannot add {node['id']}: it is already a member, but cannot be reached "
-                f"({format_reason(node['reason'])}). Start its broker. If the broker is running, its log shows why it "
+                f"({node['reason']}). Start its broker. If the broker is running, its log shows why it "
                 "cannot connect. Nothing was changed"
             )
 
@@ -373,13 +367,6 @@ def _list_unreported(status: ClusterStatus) -> set[str]:
     return set() if reported is None else find_corrupt_nodes(status).keys() - reported.keys()
 
 
-def _fail_unreported(name: str) -> NoReturn:
-    fail(
-        f"cannot repair {name}: the leader has no report of its corruption. Its data was not changed. If the leader is "
-        "older than 0.7.0, run `tq cluster transfer` to an upgraded node. Then try again"
-    )
-
-
 def _list_leaving(status: ClusterStatus) -> list[str]:
     """Return the IDs of the members that are being removed. ``standing`` is a node's membership status."""
     return [node["id"] for node in status["nodes"] if node["standing"] == MembershipStatus.LEAVES]
@@ -388,8 +375,7 @@ def _list_leaving(status: ClusterStatus) -> list[str]:
 def _list_unreachable(status: ClusterStatus) -> list[str]:
     """Return the IDs of the unreachable members.
 
-    Return none if the status came from a node that has been removed. Such a node still responds if it runs an older
-    version, but it has no current information.
+    Return none if the status came from a node that has been removed. Such a node has no current information.
     """
     return [] if get_removed_responder(status) else [node["id"] for node in status["nodes"] if not node["reachable"]]
 
@@ -412,7 +398,7 @@ def _describe_progress(plan: Plan, status: ClusterStatus, repairing: str | None)
         return f"waiting for {repairing} to rejoin automatically. If it does not, check its broker's log and disk space"
     # ``node["copy"]`` has the progress of a node that is still copying the cluster's data.
     obstacles = [f"{node['id']}: {describe_copy_progress(node)}" for node in nodes if node["copy"]]
-    obstacles += [f"{node['id']} cannot be reached: {format_reason(node['reason'])}" for node in nodes if is_down(node)]
+    obstacles += [f"{node['id']} cannot be reached: {node['reason']}" for node in nodes if is_down(node)]
     catching_up = list_catching_up(nodes)
     obstacles += [f"{node['id']} is catching up" for node in nodes if node["id"] in catching_up and not node["copy"]]
     for problem in find_node_problems(status):
@@ -500,10 +486,3 @@ def _count_tolerated_failures(voters: list[str], down: Collection[str]) -> int:
 def _format_role(names: list[str], noun: str) -> str:
     """Return "is a NOUN" or "are NOUNs", to follow a list of ``names``."""
     return f"is a {noun}" if len(names) == 1 else f"are {noun}s"
-
-
-def _is_untried(node: Mapping[str, Any]) -> bool:
-    """Return whether a member has yet to finish its first attempt to connect to the node."""
-    if "is_untried" in node:
-        return bool(node["is_untried"])
-    return legacy_text.is_untried(str(node.get("reason")))

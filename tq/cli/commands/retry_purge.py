@@ -348,7 +348,7 @@ class BulkCommand:
         if self.output is Format.TABLE:
             echo(self.format_summary(job))
         else:
-            render.print_document(self.job_to_json(job), self.output)
+            render.print_document(render.to_json(job), self.output)
         if job.failed and job.stopped_by is None:
             print_message(
                 f"skipped {format_task_count(job.failed)} that cannot be {PAST_TENSE[self.action]}. Run `tq explain "
@@ -375,10 +375,6 @@ class BulkCommand:
 
     def format_summary(self, job: Any) -> str:
         return f"{PAST_TENSE[self.action]} {format_task_count(job.done)}"
-
-    def job_to_json(self, job: Any) -> Any:
-        """Return a bulk operation's status as JSON data. ``tq cancel`` overrides this method."""
-        return render.to_json(job)
 
 
 def _describe_groups(client: Client, groups: list[str]) -> str:
@@ -435,7 +431,7 @@ class _JobProgress:
         previous, self._job = self._job, job
         if job.finished:
             return
-        if previous is None and is_tracked_by_broker(job):
+        if previous is None:
             print_message(f"started bulk operation {job.operation}")
         if job.done == (0 if previous is None else previous.done):
             return
@@ -465,22 +461,10 @@ class _JobProgress:
                 "to run the command again"
             )
         done = f"{job.done:,} {self._past_tense} so far"
-        if is_tracked_by_broker(job):
-            return (
-                f"stopped waiting, but the bulk operation continues ({done}). To stop it, run `tq jobs stop "
-                f"{job.operation}`"
-            )
-        # An older broker cannot run a bulk cancellation itself. The client does the work, so it stops with this
-        # command.
-        if job.verb == "cancel":
-            return f"interrupted with at least {done}. Run the command again to cancel the remaining tasks"
-        return f"stopped waiting, but the bulk operation continues ({done})"
-
-
-def is_tracked_by_broker(job: Any) -> bool:
-    """Return whether ``tq jobs`` lists the operation. Older brokers leave some or all of the work to the client."""
-    # Only a broker that tracks the operation reports its start time.
-    return job.started_at is not None
+        return (
+            f"stopped waiting, but the bulk operation continues ({done}). To stop it, run `tq jobs stop "
+            f"{job.operation}`"
+        )
 
 
 def format_task_count(count: int) -> str:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from tq.cli.console import echo_fields
 from tq.cli.output import render
-from tq.errors import NotFound, Unsupported
+from tq.errors import NotFound
 from tq.model.task_spec import JSON
 
 if TYPE_CHECKING:
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
 
 def fetch_values(client: Client, id: str) -> dict[str, StoredValue]:
-    """Return a task's values, or nothing for a group, a replaced or purged task, or a broker that is too old."""
-    with suppress(NotFound, Unsupported):
+    """Return a task's values, or nothing for a group, or for a replaced or purged task."""
+    with suppress(NotFound):
         seen = client.task_values(id)
         return dict(seen.values) if seen.id == id else {}
     return {}

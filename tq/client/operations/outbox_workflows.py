@@ -1,10 +1,10 @@
 """Recognizes the workflow in an outbox row, so that the broker can record its parts.
 
-A row cannot list them, because the relays of older releases reject any further field. A workflow that fits into one row
+A row cannot list them, because a relay of 0.14.0 rejects any further field. A workflow that fits into one row
 shows its parts anyway: each task or group outside a group waits for the step before it.
 
 Only a group's ``failed`` policy may leave no trace, as in a final group. The row's first task then has a header with
-the policies. A relay removes that header, whereas an older relay delivers it and ignores the policies.
+the policies. A relay removes that header.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from tq.client.effects import AwaitReply, Operation, StartRequest, bind_request, expect_reply
 from tq.client.ids import to_bytes
 from tq.client.operations.base import BaseOperations
-from tq.errors import InvalidState, NotFound, Unsupported
+from tq.errors import InvalidState, NotFound
 from tq.model.views import TaskView
 from tq.protocol import messages as m
 
@@ -47,6 +47,6 @@ class PipelinedOperations(BaseOperations):
             for call in calls:
                 try:
                     replies.append(expect_reply((yield AwaitReply(call)), reply_class))
-                except (InvalidState, NotFound, Unsupported):
+                except (InvalidState, NotFound):
                     replies.append(None)
         return replies

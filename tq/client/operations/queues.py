@@ -121,7 +121,6 @@ class QueueOperations(BaseOperations):
 
         Raises:
             InvalidRequest: A value is out of range.
-            Unsupported: The broker does not support one of the settings.
 
         Example:
             ```python

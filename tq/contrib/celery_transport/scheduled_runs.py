@@ -4,7 +4,7 @@ Celery's scheduler publishes a new message for each run, and that is when Sentry
 trace. tq's scheduler stores one message, which the cluster submits repeatedly. So beat removes the trace context from
 that message and records in ``HEADER`` what it would have reported. The worker reports it when each run starts.
 
-Workers of earlier releases ignore the header. Each SDK is imported only if the application has loaded it.
+Each SDK is imported only if the application has loaded it.
 """
 
 from __future__ import annotations

@@ -110,8 +110,7 @@ async def get_scale(
     You can repeat ``queue``.
     """
     selected = [info for info in await context.client.queues() if info.name in queue]
-    # Brokers before 0.5.0 do not count the tasks of a paused queue as blocked.
-    counts = [(info, 0 if info.settings.paused else info.pending_total - info.blocked) for info in selected]
+    counts = [(info, info.pending_total - info.blocked) for info in selected]
     ready = sum(info.ready_calls or count for info, count in counts)
     running = sum(info.running_calls or info.running for info in selected)
     oldest_s = max((info.oldest_ready_age for info, count in counts if count), default=0.0)

@@ -15,7 +15,7 @@ from tq.client.async_client import AsyncClient
 from tq.client.models import TaskInfo
 from tq.client.operations.steps import StepInfo, StepPager
 from tq.client.task_records import RunningStep
-from tq.errors import NotFound, Unsupported
+from tq.errors import NotFound
 from tq.model.enums import PART_RESULT
 from tq.util.time_format import format_rough_duration
 from tq.web.api.operations import endpoint, get_created_status
@@ -133,7 +133,7 @@ async def load_step_table(context: RequestContext, task: TaskInfo, now: float) -
     """
     client = context.client
     pager = StepPager()
-    with suppress(NotFound, Unsupported):  # The task was purged, or the broker is too old to support steps.
+    with suppress(NotFound):  # The task was purged.
         while pager.has_more and pager.page_count < PAGES_MAX:
             pager.add(await client.steps(task.id, cursor=pager.cursor))
     steps = add_running_steps(pager.merged_steps(), task.running_steps, now)

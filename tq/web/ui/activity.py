@@ -55,7 +55,7 @@ class Activity:
 
     Attributes:
         metric: A key of ``METRICS``.
-        chart: None if the brokers did not respond, or are too old to measure the metric.
+        chart: None if the brokers did not respond.
         timings: The wait and run time percentiles over the whole time range, or None in the same cases.
     """
 

@@ -198,7 +198,7 @@ async def _fetch_recent_changes(page: PageRequest) -> Sequence[Change]:
 
 
 def _get_queue_defaults(status: ClusterStatus | None) -> dict[str, float | None]:
-    """Return the default, in seconds, of each queue setting that has one. Older brokers do not report the retention."""
+    """Return the default, in seconds, of each queue setting that has one."""
     retention = {} if status is None else status.get("retention", {})
     defaults_ms = {
         "result_ttl": limits.RESULT_TTL_MS_DEFAULT,

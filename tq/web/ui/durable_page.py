@@ -56,7 +56,6 @@ async def load_page(
 
     Raises:
         InvalidRequest: A filter or the cursor is invalid.
-        Unsupported: The brokers are too old to list durable tasks.
     """
     list_tasks = partial(client.durable_tasks, status, queue=queue, type=type, limit=TASKS_SHOWN, cursor=cursor)
     # The page is still useful without counts, which take a full scan. Paused tasks are then listed immediately.

@@ -22,7 +22,6 @@ from tq.web.ui.site import (
     Site,
     check_no_secret,
     get_masked_path,
-    identify_visitor,
     sanitize_redirect,
 )
 
@@ -60,7 +59,7 @@ class KeySite(Site):
                 has_login = credential is not None and credential == self._api.logins.find_login(request.cookies)
                 async with AsyncExitStack() as stack:
                     context = await self._api.open_context(stack, credential, request)
-                    visitor = await identify_visitor(context.client)
+                    visitor = await context.client.who_am_i()
                     return await handler(PageRequest(self, request, context, visitor, has_login))
             except Unauthenticated:
                 return self.redirect(f"/login?{urlencode({'next': self._get_return_path(request)})}")

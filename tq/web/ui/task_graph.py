@@ -142,9 +142,7 @@ class TaskGraph:
     async def _expand_returned(self, task: TaskInfo) -> None:
         if (explanation := await self.read(self._client.explain, task.id)) is None:
             return
-        facts = facts_of(explanation)
-        # Brokers before 0.13.0 name the last step only while the task is waiting for it.
-        last_id = facts.get("returned") or next((id for id, *_ in facts.get("waits_for", ())), None)
+        last_id = facts_of(explanation).get("returned")
         if last_id is None:
             self.gaps.add("unrecorded")
         elif workflow := await self.read(self._client.workflow, last_id, enclosing=True):

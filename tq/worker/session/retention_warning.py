@@ -23,7 +23,7 @@ class RetentionChecker:
     def __init__(self, manifest: Manifest) -> None:
         declared = [parse(task.options) for task in manifest.tasks if task.options is not None]
         self._unchecked = [spec for spec in declared if spec.result_ttl_ms != limits.RESULT_TTL_MS_DEFAULT]
-        self._default_keep_ms: int | None = None  # Older brokers do not report it.
+        self._default_keep_ms: int | None = None  # A node without a cluster does not report it.
         self._rid = 0
 
     def __bool__(self) -> bool:

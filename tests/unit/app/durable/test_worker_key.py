@@ -8,7 +8,7 @@ from tq import App, PermissionDenied, Retry, TaskFailed, group
 from tq.app.durable.step_call import id_with_same_time
 from tq.app.durable.step_keys import digest
 from tq.broker.authz import child_retries
-from tq.errors import InvalidState, NotFound, Unsupported
+from tq.errors import InvalidState, NotFound
 from tq.model.child_ids import derive_child_id
 from tq.model.enums import FOLLOW, WAIT
 from tq.model.task_spec import ON_DONE, encode
@@ -131,14 +131,6 @@ def test_child_whose_retry_would_cascade_is_named(broker, wait):
 def test_group_that_is_too_large_to_check_is_named(broker, monkeypatch):
     monkeypatch.setattr(child_retries, "CHECKED_MAX", 1)
     assert_needs_an_operator(broker, "group", lambda dead: dead.group)
-
-
-def test_child_is_named_if_the_broker_is_old(broker, monkeypatch):
-    def reject(*_arguments):
-        raise Unsupported("the request has an unknown field")
-
-    monkeypatch.setattr("tq.broker.handlers.writes.check_child_retry", reject)
-    assert_needs_an_operator(broker, "task", lambda dead: dead.id)
 
 
 def test_refusal_names_a_role(broker):

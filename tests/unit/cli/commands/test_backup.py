@@ -19,7 +19,7 @@ from tq.broker.offline import rebuild, restore
 from tq.cli.commands import backup
 from tq.cli.commands.backup import ATTEMPTS_MAX
 from tq.client.models import BackupPart
-from tq.errors import BrokerUnavailable, ConfigError, DataDamaged, NotFound, Unsupported
+from tq.errors import BrokerUnavailable, ConfigError, DataDamaged, NotFound
 from tq.raft.log.recovery import create_restored_journal, open_journal
 from tq.raft.log.voter_lists import MemberRecord, encode
 from tq.raft.membership.bootstrap import Identity, begin_joining, begin_restoring, read_identity
@@ -170,19 +170,6 @@ def test_unreachable_cluster_fails_without_a_leader_warning(tmp_path: Path, stat
         result = run(cluster, "backup", str(target))
         assert (result.exit_code, result.stdout) == (3, "")
         assert result.stderr.startswith("tq: cannot reach b:1")
-
-
-def test_broker_without_backup_support_is_reported(tmp_path: Path, state: bytes) -> None:
-    cluster = Cluster(state)
-    cluster.read_backup = _raise_unsupported  # type: ignore[method-assign]
-    failed = run(cluster, "backup", str(tmp_path / "b"))
-    assert failed.exit_code == 1
-    assert "--brokers" in failed.stderr
-    assert list(tmp_path.iterdir()) == []
-
-
-def _raise_unsupported(*_: object) -> BackupPart:
-    raise Unsupported("request type 0x18 is not known")
 
 
 def test_backup_does_not_overwrite_other_files(tmp_path: Path, state: bytes) -> None:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
 import attrs
 import pytest
 
 from tests.unit.cli.fake import ID, JOB, FakeClient, make_task, run
-from tq.client.models import Changed, Explanation, Job
+from tq.client.models import Changed, Explanation
 from tq.errors import NotFound
 
 FILTER = ["--queue", "mail", "--yes"]
@@ -56,22 +55,7 @@ def test_running_tasks_are_counted_separately() -> None:
     assert run(client, "cancel", *FILTER).stdout == "cancelled 4 tasks, asked 1 task to stop\n"
     document = json.loads(run(client, "cancel", *FILTER, "-o", "json").stdout)
     assert document["operation"] == ID
-    assert {name: document[name] for name in ("cancelled", "told", "late", "failed")} == {
-        "cancelled": 4,
-        "told": 1,
-        "late": 0,
-        "failed": 1,
-    }
-
-
-def test_ctrl_c_with_an_old_broker_reports_progress() -> None:
-    def cancel(progress: Any, **_fields: Any) -> Job:
-        progress(Job(ID, "cancel", 1_000, 1_000, False))
-        raise KeyboardInterrupt
-
-    result = run(FakeClient(cancel_where=cancel), "cancel", *FILTER)
-    assert (result.exit_code, result.stdout) == (130, "")
-    assert "at least 1,000 cancelled" in result.stderr
+    assert [document[name] for name in ("done", "asked", "failed")] == [5, 1, 1]
 
 
 @pytest.mark.parametrize(

@@ -77,9 +77,3 @@ def test_missing_or_invalid_ca_is_reported(tmp_path: Path) -> None:
 def test_json_output_lists_the_files(tmp_path: Path) -> None:
     result = run(FakeClient(), "certs", "ca", "--directory", str(tmp_path), "-o", "json")
     assert json.loads(result.stdout)["cert_file"] == str(tmp_path / "ca.pem")
-
-
-def test_old_name_of_the_directory_option(tmp_path: Path) -> None:
-    result = run(FakeClient(), "certs", "ca", "--folder", str(tmp_path))
-    assert (tmp_path / "ca.pem").exists()
-    assert "--directory" in result.stderr

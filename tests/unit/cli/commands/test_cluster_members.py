@@ -168,8 +168,9 @@ def test_add_waits_for_the_first_connection_attempt(tried_after: int, ends_after
 
     def dropped() -> dict[str, Any]:
         cluster_status = status()
-        reason = "not tried yet (from b)" if cluster.time < NOW + tried_after else "no connection within 5000 ms"
-        cluster_status["nodes"][0]["newcomers"] = [{"id": "d", "reachable": False, "reason": reason}]
+        is_untried = cluster.time < NOW + tried_after
+        newcomer = {"id": "d", "reachable": False, "reason": "no connection", "is_untried": is_untried}
+        cluster_status["nodes"][0]["newcomers"] = [newcomer]
         return cluster_status
 
     cluster.status = dropped  # type: ignore[method-assign]
@@ -368,14 +369,6 @@ def test_repair_warns_in_advance_if_a_second_copy_does_not_fit(free_bytes: int, 
     client = FakeClient(cluster_status=cluster.status, plan_nodes=cluster.plan, stats={"store": {"used_bytes": 30}})
     result = run(client, "cluster", "add", "b", "--dry-run")
     assert (result.exit_code, "warning" in result.stderr) == (0, warns)
-
-
-def test_repair_fails_if_an_old_node_has_become_the_leader() -> None:
-    cluster = Cluster()
-    cluster.emptied = ["b"]
-    cluster.fields = {"a": LEADER | {"corrupt_nodes": None}, "b": {"corrupt_nodes": {"b": "wrong checksum"}}}
-    result = cluster.run("add", "b", "--yes")
-    assert (result.exit_code, "tq cluster transfer" in result.stderr) == (1, True)
 
 
 def test_another_voter_without_data_reduces_the_reported_tolerance() -> None:

@@ -64,7 +64,7 @@ def test_progress_goes_to_standard_error() -> None:
 
     result = run(FakeClient(retry_where=retry), "retry", "--state", "dead", "--yes", "-o", "json")
     assert json.loads(result.stdout)["done"] == 900
-    assert result.stderr == "retried 500 so far\n"
+    assert result.stderr == f"started bulk operation {ID}\nretried 500 so far\n"
 
 
 @pytest.mark.parametrize("action", ["retry", "purge", "cancel"])
@@ -165,26 +165,15 @@ def test_all_filter_options_are_passed_to_the_client() -> None:
     }
 
 
-OLD = Job(ID, "purge", 1_500, 1_500, False)
-
-
-@pytest.mark.parametrize(
-    ("job", "expected"),
-    [
-        (JOB, f"(5 purged so far). To stop it, run `tq jobs stop {ID}`\n"),
-        (OLD, "continues (1,500 purged so far)\n"),
-    ],
-    ids=["today", "first release"],
-)
-def test_ctrl_c_reports_that_the_operation_continues(job: Job, expected: str) -> None:
+def test_ctrl_c_reports_that_the_operation_continues() -> None:
     def purge(progress: Any, **_fields: Any) -> Job:
-        progress(job)
+        progress(JOB)
         raise KeyboardInterrupt
 
     result = run(FakeClient(purge_where=purge), "purge", "--state", "completed", "--yes")
     assert result.exit_code == 130
-    assert result.stderr.startswith(f"started bulk operation {ID}") == (job is JOB)
-    assert result.stderr.endswith(expected)
+    assert result.stderr.startswith(f"started bulk operation {ID}")
+    assert result.stderr.endswith(f"(5 purged so far). To stop it, run `tq jobs stop {ID}`\n")
 
 
 def test_stopped_operation_is_reported() -> None:
@@ -207,7 +196,7 @@ def test_terminal_progress_overwrites_one_line() -> None:
         return Job(ID, "purge", 901, 901, True)
 
     result = run(FakeClient(purge_where=purge), "purge", "--state", "dead", "--yes", terminal=True, interactive=True)
-    assert result.stderr == "\rpurged 500 so far\rpurged 900 so far\n"
+    assert result.stderr == f"started bulk operation {ID}\n\rpurged 500 so far\rpurged 900 so far\n"
     assert result.stdout == "purged 901 tasks\n"
 
 

@@ -316,10 +316,7 @@ def test_full_id_needs_no_lookup(text: str) -> None:
 
 
 def test_terminal_list_shows_errors_of_dead_tasks() -> None:
-    client = FakeClient(
-        list=Page([make_task(state="dead")], None),
-        get=make_task(state="dead", error=("photos.DiskAway", "no disk is there", "Traceback")),
-    )
+    client = FakeClient(list=Page([make_task(state="dead", error=("photos.DiskAway", "no disk is there", ""))], None))
     result = run(client, "list", "--state", "dead", terminal=True, size=(80, 24))
     assert result.stdout.splitlines()[1].startswith(f"{ID[:18]}  dead   DiskAway: no disk…")
     assert "error" not in run(client, "list", "--state", "dead").stdout, "piped columns must not change"

@@ -1,9 +1,8 @@
-"""Bulk operations against the current broker and older ones, of which 0.1.0 lacks most features."""
+"""Bulk operations against a real state machine."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
@@ -11,27 +10,12 @@ from tests.unit.client.fake_broker import FakeBroker
 from tests.unit.client.machine_broker import MachineBroker
 from tq import Client
 from tq.client.operations import bulk_jobs
-from tq.errors import InvalidRequest, NotFound, Unsupported, WaitTimeout
-from tq.protocol import messages as m
+from tq.errors import InvalidRequest, NotFound, WaitTimeout
 
 
-class FirstRelease(MachineBroker):
-    def _respond(self, request: Any) -> m.Message:
-        if isinstance(request, m.BeginJob | m.Jobs | m.StopJob | m.DryRun):
-            raise Unsupported(f"request type {request.TYPE:#04x} is not known")
-        return super()._respond(request)
-
-
-class SecondRelease(MachineBroker):
-    def _respond(self, request: Any) -> m.Message:
-        if isinstance(request, m.DryRun) and request.undos:
-            raise Unsupported("DRY_RUN has 5 fields: this broker knows 4 of them")
-        return super()._respond(request)
-
-
-@pytest.fixture(params=[MachineBroker, SecondRelease, FirstRelease])
-def client(request: pytest.FixtureRequest) -> Iterator[Client]:
-    with FakeBroker(request.param()) as broker, Client(broker.address) as client:
+@pytest.fixture
+def client() -> Iterator[Client]:
+    with FakeBroker(MachineBroker()) as broker, Client(broker.address) as client:
         yield client
 
 

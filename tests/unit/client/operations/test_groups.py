@@ -111,16 +111,13 @@ def test_invalid_groups_are_rejected(client: Client) -> None:
 
 
 def test_rejection_reports_the_root_cause() -> None:
-    """Older brokers also reject the items that depend on the cause."""
-    reason, followed = Conflict("it is in another group"), InvalidRequest("its member 00 was refused")
+    reason = Conflict("it is in another group")
     undone = Submitted(bytes(16), "not_done", None, NotDone("another item was refused"))
     items = [
         undone,
-        Submitted(bytes(16), "invalid", None, followed),
         Submitted(bytes(16), "conflict", None, reason),
     ]
-    assert find_rejection_cause(items) == 2
-    assert find_rejection_cause(items[:2]) == 1
+    assert find_rejection_cause(items) == 1
     assert find_rejection_cause(items[:1]) == 0
     with pytest.raises(BatchRefused, match="it is in another group"):
         raise_if_rejected(items)

@@ -10,11 +10,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from tq import CronSpec, TaskSpec
-from tq.broker.core.handler_table import handles
-from tq.broker.handlers.reads import ReadHandlers
 from tq.client.operations import schedules
-from tq.errors import InvalidRequest, NotFound, QueueFull, Unsupported
-from tq.protocol import messages as m
+from tq.errors import InvalidRequest, NotFound, QueueFull
 from tq.testing import memory_broker
 from tq.testing.in_memory import MemoryBroker
 
@@ -114,19 +111,3 @@ def test_schedules_are_paged(broker: MemoryBroker, monkeypatch: pytest.MonkeyPat
     assert [one.name for one in client.crons()] == names
     assert [one.name for one in client.crons(limit=3)] == names[:3]
     assert [one.name for one in client.crons(limit=3, after="cron-2")] == names[3:]
-
-
-def test_older_broker_returns_all_schedules_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    crons = ReadHandlers.list_crons
-
-    @handles(m.Crons)
-    def of_0_2_0(self: ReadHandlers, requester: Any, message: m.Crons) -> None:
-        if message.limit is not None:
-            raise Unsupported("CRONS has 5 fields: this broker knows 3 of them")
-        crons(self, requester, message)
-
-    monkeypatch.setattr(ReadHandlers, "list_crons", of_0_2_0)
-    with memory_broker(start=START) as broker:
-        names = with_five(broker.client)
-        assert [one.name for one in broker.client.crons()] == names
-        assert [one.name for one in broker.client.crons(limit=2, after="cron-1")] == names[2:4]

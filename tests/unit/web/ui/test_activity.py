@@ -50,7 +50,7 @@ def test_percentile_chart_has_values_only_where_tasks_completed() -> None:
     assert build_chart(MEASURED, metric="run", range="5m").y_labels == ("400\xa0ms", "200\xa0ms")
 
 
-def test_older_broker_has_throughput_but_no_percentiles() -> None:
+def test_history_without_timings_has_throughput_but_no_percentiles() -> None:
     activity = build_activity({"metric": "wait"}, HISTORY)
     assert (activity.chart, activity.timings) == (None, None)
     assert build_chart(HISTORY).has_data

@@ -9,7 +9,7 @@ import pytest
 from tq.client.models import TaskInfo
 from tq.client.operations.api_keys import Change
 from tq.model.enums import Reason
-from tq.observability.node_diagnostics import Problem, format_reason
+from tq.observability.node_diagnostics import Problem
 from tq.system import RealClock
 from tq.web.ui.render import (
     REASONS,
@@ -85,13 +85,6 @@ def test_problem_links_to_its_page() -> None:
     renderer = Renderer(RealClock())
     assert renderer.problem_url(Problem("no_worker", "now", "", "mail")) == "/queues/mail"
     assert renderer.problem_url(Problem("no_worker", "now", "")) == "/workers"
-
-
-def test_connection_error_omits_errno_and_address() -> None:
-    assert (
-        format_reason("[Errno 111] Error connecting to ('127.0.0.1', 7400): Connection refused") == "Connection refused"
-    )
-    assert format_reason("no answer for 3 s") == "no answer for 3 s"
 
 
 def test_each_reason_without_an_error_has_a_description() -> None:

@@ -95,7 +95,7 @@ def test_progress_of_a_lost_lease_is_dropped() -> None:
     rig, (attempt,) = running()
     attempt.context.progress(7)
     rig.core.on_heartbeat_reply(rig.core.session or b"", m.HeartbeatReply(1, [], [[task_id(1), 1]], False))
-    assert rig.step() == []
+    assert list(map(type, rig.step())) == [m.HoldUndos]
 
 
 def test_rejected_progress_is_not_resent() -> None:

@@ -52,7 +52,7 @@ def test_process_keeps_its_slot_until_it_is_killed():
     [([1], 1, False), ([1], 2, True), ([1, 2], 1, True), ([1, 2], 2, True)],
 )
 def test_ending_thread_starts_a_prefetched_task_only_if_that_frees_a_slot(stuck, ending, frees_a_slot):
-    rig = CoreRig(1, spare_threads=1, features=["slots"])
+    rig = CoreRig(1, spare_threads=1)
     attempts = rig.core.attempts
     rig.reply_with_grants(rig.open(), *map(create_grant, range(1, 5)))
     for number in stuck:

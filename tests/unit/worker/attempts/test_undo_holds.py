@@ -17,8 +17,8 @@ from tq.worker.context import CURRENT
 from tq.worker.durable.branches import CURRENT_STEP
 
 
-def start(features=(m.HOLD_UNDOS_FEATURE,)):
-    rig = CoreRig(features=list(features))
+def start():
+    rig = CoreRig(concurrency=1, prefetch_max=0)  # No claim remains unanswered.
     (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
     return rig, attempt
 
@@ -54,13 +54,6 @@ def test_hold_precedes_the_outcome_on_every_connection():
 def test_hold_precedes_an_immediate_exit():
     rig, _attempt = start()
     assert kinds(rig.core.final_messages()) == [m.HoldUndos, m.DeregisterWorker]
-
-
-def test_older_broker_gets_no_hold():
-    rig, attempt = start(features=())
-    cancel(rig)
-    rig.core.on_finished(attempt, STOPPED_OUTCOME)
-    assert kinds(rig.advance(0)) == [m.TaskResult]
 
 
 def test_hold_that_an_older_leader_rejects_is_dropped():

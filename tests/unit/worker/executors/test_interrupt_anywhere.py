@@ -108,7 +108,6 @@ def rig() -> Iterator[Rig]:
         return m.PublishReply(request.rid, 0)
 
     async def serve() -> None:
-        rig.channel.supports_steps = True
         rig.soon.start()
         started.put(stopped := trio.Event())
         await stopped.wait()

@@ -89,9 +89,6 @@ async def test_child_is_reused() -> None:
 class FakeChannel:
     """A channel that acknowledges checkpoints immediately."""
 
-    supports_steps = True
-    supports_values = True
-
     def __init__(self, error: TqError | None = None) -> None:
         self.saves: list[tuple[int, bytes | None]] = []
         self.words: list[Any] = []

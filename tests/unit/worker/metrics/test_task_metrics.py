@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.worker.rig import CoreRig, create_grant, create_health, only_message
+from tests.unit.worker.rig import CoreRig, create_grant, create_health
 from tq import App
-from tq.errors import Unsupported
 from tq.model.enums import COMPLETE, SNOOZE, UNSTARTED
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AttemptOutcome, build_failure
@@ -24,8 +23,8 @@ COMPLETED: AttemptOutcome = (COMPLETE, ["", b""])
 class Rig(CoreRig):
     """A worker core with metrics."""
 
-    def __init__(self, features: tuple[str, ...] = ("durable",), expected_labels=()) -> None:
-        super().__init__(4, features=list(features))
+    def __init__(self, expected_labels=()) -> None:
+        super().__init__(4)
         self.core.attempts.observer = self.metrics = TaskMetrics(create_health(self), expected_labels)
 
     def samples(self, name: str) -> dict[tuple[str, ...], float]:
@@ -93,15 +92,9 @@ def test_queue_waits_come_from_the_broker() -> None:
     assert rig.samples("tq_worker_queue_wait_seconds_sum") == {("default",): 2}
 
 
-def test_waits_are_requested_only_with_metrics_and_new_brokers() -> None:
-    assert not CoreRig(features=["durable"]).open().with_waits
-    assert not Rig(features=()).open().with_waits
-
-
-def test_claim_is_repeated_without_waits_for_an_older_leader() -> None:
-    rig = Rig()
-    messages = rig.reject(rig.open().rid, Unsupported("too many fields"))
-    assert not only_message(messages, m.ClaimTask).with_waits
+def test_waits_are_requested_only_with_metrics() -> None:
+    assert not CoreRig().open().with_waits
+    assert Rig().open().with_waits
 
 
 def test_connected_gauge_follows_the_connection() -> None:

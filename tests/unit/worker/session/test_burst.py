@@ -11,7 +11,7 @@ import tq
 from tests.unit.worker.rig import CoreRig, only_message
 from tq import App, Finished, Retry, Snooze, group
 from tq.broker.leader.leadership import Leadership
-from tq.errors import BrokerUnavailable, ConfigError, NotLeader, Unsupported
+from tq.errors import BrokerUnavailable, ConfigError, NotLeader
 from tq.protocol import messages as m
 from tq.testing import cluster, memory_broker
 from tq.testing.simulation import Simulation
@@ -275,11 +275,11 @@ def test_unreachable_broker_is_an_error() -> None:
     assert (type(rig.core.failure), rig.core.state) == (BrokerUnavailable, WorkerState.STOPPED)
 
 
-def test_rejected_poll_is_repeated_unless_the_broker_is_too_old() -> None:
+def test_rejected_poll_is_repeated() -> None:
     rig = open_rig(Burst())
     rig.reject(poll(rig).rid, NotLeader("an election is in progress"))
-    assert only_message(rig.reject(poll(rig).rid, Unsupported("unknown request")), m.DeregisterWorker)
-    assert isinstance(rig.core.failure, Unsupported)
+    assert poll(rig)
+    assert rig.core.failure is None
 
 
 def test_only_a_poll_after_the_outbox_was_emptied_counts() -> None:

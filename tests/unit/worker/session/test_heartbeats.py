@@ -19,7 +19,12 @@ from tq.protocol import messages as m
 from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
 from tq.system import RealClock
-from tq.worker.session.heartbeats import REQUEST_TIMEOUT_S_MAX, HeartbeatThread, SessionSnapshot, request_timeout_s
+from tq.worker.session.heartbeats import (
+    REQUEST_TIMEOUT_S_MAX,
+    HeartbeatThread,
+    SessionSnapshot,
+    request_timeout_s,
+)
 
 SESSION = b"S" * 16
 LONG_MS = 3_600_000
@@ -256,9 +261,3 @@ def test_unresponsive_brokers_use_only_part_of_the_lease(start: Start) -> None:
         assert RealClock().monotonic_ms() - started_ms < 2_000
         assert first.requests
         assert second.requests
-
-
-def test_running_steps_are_not_sent_to_a_broker_without_the_feature(start: Start) -> None:
-    with FakeBroker(fine) as broker:
-        start(broker.address, attrs.evolve(GOOD, steps=[(5, "charge", -LONG_MS)])).next_received()
-        assert [request.steps for request in broker.requests] == [None]

@@ -1,9 +1,6 @@
 """The facts about a failure that reach ``explain``."""
 
-import pytest
-
 from tq import App, Fatal
-from tq.broker.cluster.format_gate import FormatGate
 from tq.errors import NOT_AGAIN
 from tq.model.legacy_text import REPLAYED_ERROR
 from tq.testing import memory_broker
@@ -23,10 +20,7 @@ def explain_failure(error, **options):
         return app.client.explain(handle.id)
 
 
-@pytest.mark.parametrize("is_upgraded", [True, False])
-def test_explain_shows_why_a_task_is_not_retried(monkeypatch, is_upgraded):
-    if not is_upgraded:
-        monkeypatch.setattr(FormatGate, "is_in_use", lambda self, format_: False)
+def test_explain_shows_why_a_task_is_not_retried():
     assert "will not be retried: its handler raised Fatal" in explain_failure(Fatal("no")).why
 
 

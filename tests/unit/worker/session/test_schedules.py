@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from tests.unit.worker.rig import CoreRig
-from tq.errors import BrokerUnavailable, InvalidRequest, PermissionDenied, Unsupported, to_wire
+from tq.errors import BrokerUnavailable, InvalidRequest, PermissionDenied, to_wire
 from tq.model.manifest import Manifest
 from tq.protocol import messages as m
-from tq.worker.session.schedules import SCHEDULE_REJECTED_EVENT, SCHEDULES_UNSUPPORTED_EVENT
+from tq.worker.session.schedules import SCHEDULE_REJECTED_EVENT
 
 CRONS: list[tuple[str, dict[str, Any]]] = [("nightly", {"expression": "@daily"}), ("hourly", {"expression": "@hourly"})]
 
@@ -29,7 +29,7 @@ def advance_connected(rig: CoreRig, ms: int) -> list[m.Message]:
     out = []
     for _ in range(ms // 500):
         out += rig.advance(500)
-        rig.core.on_message(m.PingReply(0, 1))
+        rig.core.on_message(m.ClaimReply(rig.core.claimer.rid or 0, 1, []))
     return out
 
 
@@ -51,19 +51,6 @@ def test_each_session_declares_all_schedules(rig: CoreRig) -> None:
     rig.core.on_session_lost(rig.core.session)
     rig.register()
     assert declared(rig.step())
-
-
-def test_unsupported_declaration_is_retried_later(rig: CoreRig) -> None:
-    request = opened(rig)
-    out = rig.reject(request.rid, Unsupported("upgrade n2"))
-    assert declared(out) == []
-    assert [values for event, values in rig.log_events if event == SCHEDULES_UNSUPPORTED_EVENT] == [
-        {"error": "upgrade n2"}
-    ]
-    (again,) = declared(advance_connected(rig, 61_000))
-    rig.reject(again.rid, Unsupported("upgrade n2"))
-    assert [event for event, _values in rig.log_events].count(SCHEDULES_UNSUPPORTED_EVENT) == 1
-    assert rig.core.session is not None, "it works on meanwhile"
 
 
 def test_temporary_error_is_retried_and_permanent_one_logged(rig: CoreRig) -> None:

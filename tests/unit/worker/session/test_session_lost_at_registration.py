@@ -9,7 +9,7 @@ DECLARED = [["api", "rate", "1/s"]]
 
 
 def test_worker_registers_again_if_its_session_is_lost_during_the_registration():
-    rig = CoreRig(manifest=Manifest(limits=[LimitDeclaration(*row) for row in DECLARED]), features=["limits"])
+    rig = CoreRig(manifest=Manifest(limits=[LimitDeclaration(*row) for row in DECLARED]))
     rig.connect()
     request = rig.expect_message(m.RegisterWorker)
     sent = rig.reject(request.rid, SessionLost("the session has ended")) + rig.advance(1_000)

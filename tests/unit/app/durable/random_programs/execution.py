@@ -48,8 +48,6 @@ class Execution:
         run_ends: How each run has ended: "crashed", or a value of ``RUN_ENDS``.
     """
 
-    supports_steps = True
-
     def __init__(self, case: Case, crashes: Crashes, deployment_rates: Mapping[str, float]) -> None:
         """``deployment_rates`` has the probability that a mutation is deployed after a run, by how that run ended."""
         self.case = case
