@@ -14,6 +14,7 @@ from tq.errors import TqError
 from tq.net.connect import connect_steps, resolve, run_blocking
 from tq.net.options import ConnectionOptions
 from tq.protocol.addresses import Address
+from tq.protocol.broker_release import check_release
 from tq.protocol.connection import ClientConnection
 from tq.protocol.messages import HelloReply
 from tq.protocol.peer import (
@@ -32,6 +33,7 @@ def find_leader(access: ConnectionOptions, client_name: str, candidates: Iterabl
     for address in candidates:
         try:
             hello = _greet(access, client_name, address)
+            check_release(hello)
         except (OSError, ConnectionLost, TqError):
             continue  # The caller could not use this address either.
         if LEADER in hello.features and hello.cluster_id == access.pin.cluster_id:

@@ -102,6 +102,14 @@ def check_killed_queue(site: Site, before: str, after: str) -> None:
     assert site.directory.read_record().settings == SETTINGS
 
 
+@pytest.mark.parametrize("installed", [released.THIRTEENTH], ids=["0.13.0"], indirect=True)
+def test_running_broker_that_is_too_old_is_replaced(site: Site) -> None:
+    site.start("a", site.old_version, concurrency=0)
+    site.finish(site.start("b", VERSION), "a", "b")
+    assert site.has_broker_of(VERSION)
+    assert site.effects("a") == [f"charge {VERSION}", f"pack {VERSION}"]
+
+
 @ON_PREVIOUS_RELEASE
 def test_running_queue_is_upgraded_and_rolled_back(site: Site) -> None:
     old = site.old_version

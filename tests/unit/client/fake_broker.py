@@ -41,6 +41,7 @@ class FakeBroker:
     ) -> None:
         self.hello_error = hello_error
         self.features: list[str] = []  # The features in the HELLO reply.
+        self.server = "tq/fake"
         self.cluster_id = b"C" * 16
         self.auths: list[Any] = []
         self._tls = tls
@@ -134,7 +135,7 @@ class FakeBroker:
                     response = m.ErrorReply(event.rid, to_wire(self.hello_error))
                 else:
                     response = m.HelloReply(
-                        event.rid, 1, self.features, {}, 1_000, self.cluster_id, "n1", None, "tq/fake", 0
+                        event.rid, 1, self.features, {}, 1_000, self.cluster_id, "n1", None, self.server, 0
                     )
             elif isinstance(event, m.GiveUp):
                 self.given_up.append(event)
