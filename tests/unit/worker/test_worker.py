@@ -16,7 +16,7 @@ from tests.unit.client.fake_broker import CLOSE, FakeBroker
 from tests.unit.worker.in_process import Broker, Worker, stop, submit, until_ended
 from tq.client.specs import Retry
 from tq.client.sync_client import Client
-from tq.errors import InvalidRequest, ResourceFailed, SessionLost, Unsupported, to_wire
+from tq.errors import InternalError, InvalidRequest, ResourceFailed, SessionLost, Unsupported, to_wire
 from tq.model.enums import UNSTARTED
 from tq.protocol import messages as m
 from tq.worker import worker
@@ -64,6 +64,17 @@ def test_all_executors_run_tasks_and_sigterm_stops_the_worker(inside: Broker) ->
         assert "draining" not in heartbeat.stats
         assert heartbeat.stats["slots"] == 4
         assert m.DeregisterWorker in map(type, broker.requests), "it took leave"
+
+
+def test_worker_fails_if_its_heartbeat_thread_keeps_crashing(inside: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+    def crash(_reporter: object) -> None:
+        raise RuntimeError("a bug")
+
+    monkeypatch.setattr("tq.worker.base.UsageReporter.__call__", crash)
+    handlers = Handlers()
+    handlers.register("t", lambda payload, ctx: payload)
+    with FakeBroker(inside) as broker, pytest.raises(InternalError, match="a bug"):
+        Worker(broker, handlers).run(lambda: None)
 
 
 def test_outcome_is_resent_after_a_lost_connection(inside: Broker) -> None:

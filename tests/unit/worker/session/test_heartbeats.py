@@ -20,6 +20,7 @@ from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
 from tq.system import RealClock
 from tq.worker.session.heartbeats import (
+    CRASHES_MAX,
     REQUEST_TIMEOUT_S_MAX,
     HeartbeatThread,
     SessionSnapshot,
@@ -199,6 +200,46 @@ def test_unreachable_broker_is_skipped(start: Start) -> None:
     with FakeBroker(fine) as broker:
         rig = start(f"127.0.0.1:1,{broker.address}")
         assert rig.next_received()[0] == SESSION
+
+
+def run_with_failing_stats(address: str, failures: int) -> tuple[list[object], list[dict[str, Any]]]:
+    """Run the thread's body until a heartbeat is answered or it gives up. Return its callbacks' events and its log."""
+    events: list[object] = []
+
+    def get_stats() -> dict[str, Any]:
+        if events.count("unavailable") < failures:
+            raise RuntimeError("a bug")
+        return {}
+
+    def on_unavailable() -> None:
+        events.append("unavailable")
+        heartbeats.wake()  # Skip the backoff.
+
+    def on_reply(_session: bytes, _reply: object) -> None:
+        events.append("reply")
+        heartbeats.stop()
+
+    access = ConnectionOptions(address)
+    heartbeats = HeartbeatThread(
+        access, "c", VirtualClock(), SeededRandom(7), lambda: GOOD, on_reply, get_stats, on_unavailable, events.append
+    )
+    with structlog.testing.capture_logs() as logs:
+        heartbeats.run()
+    return events, logs
+
+
+def test_heartbeats_continue_after_unexpected_exceptions() -> None:
+    with FakeBroker(fine) as broker:
+        events, logs = run_with_failing_stats(broker.address, CRASHES_MAX - 1)
+    assert events == ["unavailable"] * (CRASHES_MAX - 1) + ["reply"]
+    assert [log["log_level"] for log in logs] == ["error"] * (CRASHES_MAX - 1)
+
+
+def test_lasting_exception_is_passed_to_the_worker() -> None:
+    with FakeBroker(fine) as broker:
+        events, _logs = run_with_failing_stats(broker.address, CRASHES_MAX)
+    assert isinstance(events[-1], RuntimeError)
+    assert "reply" not in events
 
 
 def test_late_heartbeat_logs_the_running_types() -> None:
