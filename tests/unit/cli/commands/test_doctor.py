@@ -213,7 +213,7 @@ def test_task_outside_its_declared_queue_is_reported() -> None:
     app.task(name="bill", queue="billing")(lambda: None)
     with memory_broker() as broker:
         broker.run(app)
-        broker.client.submit("bill")
+        broker.client.submit("bill", queue="other")
         broker.advance(600)
         result = run(broker.client, "doctor")
     assert "billing" in result.stdout
