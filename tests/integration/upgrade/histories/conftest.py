@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,8 +9,7 @@ import pytest
 
 from tests.integration.cluster.processes import Sandbox
 from tests.integration.upgrade.histories.record import DIRECTORIES
-from tests.integration.upgrade.histories.site import SETTINGS, WAIT_S, Site
-from tests.support.archives import unpack_all
+from tests.integration.upgrade.histories.site import SETTINGS, WAIT_S, Site, resume_broker
 from tq import Client
 from tq.bench.processes import Settings
 
@@ -26,9 +24,7 @@ def site(sandbox: Sandbox, archive: Path, settings: Settings) -> Site:
     """A running broker with the archived data directory. The test starts the workers."""
     program, _suspend = DIRECTORIES[archive.name.partition("-")[0]]
     site = Site(sandbox, program, settings=settings)
-    with tarfile.open(archive) as file:
-        unpack_all(file, sandbox.folder)
-    site.broker.start_ready()
+    resume_broker(site.broker, archive)
     return site
 
 

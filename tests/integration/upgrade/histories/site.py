@@ -5,24 +5,24 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
+import tarfile
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster.processes import Process, Sandbox, eventually
+from tests.integration.cluster.processes import Broker, Process, Sandbox, eventually
+from tests.support.archives import unpack_all
 from tq.bench.processes import Settings
-from tq.limits import DURATION_MS_MAX
+from tq.system import RealClock
 
 ARCHIVES = Path(__file__).with_name("archives")
 PROGRAMS = Path(__file__).with_name("programs")
 LEDGER = "ledger.txt"
 WAIT_S = 60.0
-SETTINGS = {
-    "limits": {"disk_free_min_bytes": 0},
-    # The archives age, and the tests must find their finished tasks at any later date.
-    "retention": {"finished_keep_ms": DURATION_MS_MAX, "dead_keep_ms": DURATION_MS_MAX},
-}
+SETTINGS = {"limits": {"disk_free_min_bytes": 0}}
+DOWNTIME_S = 600
+"""How long after its recording an archive is resumed. The programs' sleeps have then ended."""
 
 
 class Site:
@@ -63,6 +63,26 @@ class Site:
 
     def until(self, description: str, condition: Callable[[], object]) -> None:
         eventually(description, lambda: bool(condition()), self.sandbox.processes[-1], WAIT_S)
+
+
+def resume_broker(broker: Broker, archive: Path) -> None:
+    """Start a broker on an archived data directory, with a wall clock that shows ``DOWNTIME_S`` after the recording.
+
+    On the real clock, the archive's promises would eventually expire, and its finished tasks would be purged.
+    """
+    with tarfile.open(archive) as file:
+        unpack_all(file, broker.data.parent)
+        directory, *_others = file.getnames()
+        recorded_s = max(member.mtime for member in file)
+    (broker.data.parent / directory).rename(broker.data)
+    offset_ms = round((recorded_s + DOWNTIME_S) * 1000) - RealClock().wall_ms()
+    set_clock = (
+        "from tq.system import RealClock; read = RealClock.wall_ms; "
+        f"RealClock.wall_ms = lambda clock: read(clock) + {offset_ms}"
+    )
+    python, option, program, *arguments = broker.argv
+    broker.argv = [python, option, f"{set_clock}; {program}", *arguments]
+    broker.start_ready()
 
 
 def archived(*names: str) -> pytest.MarkDecorator:

@@ -1,16 +1,14 @@
 """The tasks that a release left unfinished complete under the current code, and repeat no step and no effect."""
 
 import json
-import tarfile
 from importlib.util import find_spec
 
 import pytest
 
 from tests.integration.upgrade import released
-from tests.integration.upgrade.histories.site import SETTINGS, WAIT_S, archived
+from tests.integration.upgrade.histories.site import SETTINGS, WAIT_S, archived, resume_broker
 from tests.integration.upgrade.stored import FOLDER as STORED
 from tests.integration.upgrade.suspended import finish_orders
-from tests.support.archives import unpack_all
 from tq import InvalidState
 
 JSON = "application/json"
@@ -32,13 +30,10 @@ def wait_for_all(site, client):
     site.until("all tasks have finished", lambda: not client.list(state="live").tasks)
 
 
-@pytest.mark.parametrize("commit", [release.commit for release in released.RELEASES[2:-1]])
+@pytest.mark.parametrize("commit", [release.commit for release in released.RELEASES if release.has_steps])
 def test_orders_of_the_stored_directories(sandbox, commit):
     broker = sandbox.broker(SETTINGS, name="n1")
-    with tarfile.open(STORED / f"{commit}.tar.xz") as archive:
-        unpack_all(archive, sandbox.folder)
-    (sandbox.folder / "data").rename(broker.data)
-    broker.start_ready()
+    resume_broker(broker, STORED / f"{commit}.tar.xz")
     finish_orders(sandbox, broker.address, None)
 
 
