@@ -177,7 +177,7 @@ def run(
 
 
 def _prepare_relay(option: str | None) -> Callable[..., Any] | None:
-    """Return the factory of the worker's outbox relay. Under ``tq dev``, the app's edition may ask for one."""
+    """Return the factory of the worker's outbox relay. Under ``tq dev``, a Django project may imply one."""
     if option is None and not os.environ.get(IS_DEV_VARIABLE):
         return None
     from tq.contrib.outbox.tables import open_database

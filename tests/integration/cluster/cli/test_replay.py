@@ -30,7 +30,7 @@ def charge(cents: str) -> None:
 def sell() -> None:
     charge(os.environ.get("CENTS", "500"))
 
-@app.durable_task(name="provision")
+@app.durable_task(name="provision", wait_for_cleanup=False)
 def provision(fails: bool) -> None:
     create("secret")
     assert not fails

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+import attrs
 import pytest
 
 from tests.integration.cluster.processes import ROOT, SHORT_LEASES, eventually, start_all
@@ -49,7 +50,7 @@ def test_no_hook_is_lost_when_leaders_and_workers_are_killed(sandbox, tmp_path, 
         for _ in range(ROUNDS):
             call_count = len(read_calls(tmp_path))
             for options in ({}, {"delay": 3_600}, {"delay": 3_600, "deadline": 0.5}):
-                specs = [convert.options(**options).spec(number) for number in range(TASKS)]
+                specs = [attrs.evolve(convert.spec(number), **options) for number in range(TASKS)]
                 numbers |= {task.id: number for number, task in enumerate(client.submit_many(specs))}
             wait_for_calls(tmp_path, call_count + 1, worker)
             worker.kill()

@@ -33,6 +33,6 @@ def upload() -> None:
     raise Fatal("HTTP 403")
 
 
-@app.durable_task(name="publish")
+@app.durable_task(name="publish", wait_for_cleanup=False)
 def publish() -> None:
     upload()

@@ -18,7 +18,7 @@ import asyncio, os, socket, sys, threading, time
 import trio
 from tq import App, Retry, current
 
-app = App()
+app = App(runtime="trio")
 
 def log(text):
     with open(os.environ["TQ_TEST_LOG"], "a") as file:

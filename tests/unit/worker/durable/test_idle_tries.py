@@ -141,7 +141,7 @@ def test_paused_task_with_a_timeout_uses_no_attempts(timeout):
     calls = []
 
     def release(step_name):
-        app = App()
+        app = App(runtime="asyncio")
 
         @step(name=step_name)
         async def hold() -> None:
