@@ -9,6 +9,7 @@ have changed.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from tq.app.durable.early_submits import record_early_submissions
@@ -23,7 +24,7 @@ from tq.worker.durable.branches import CURRENT_STEP
 if TYPE_CHECKING:
     from tq.worker.durable.step_log import StepLog
 
-PAUSES_MAX: Final = 10_000  # For each task type. A task beyond this number is replayed by each of its tries.
+PAUSES_MAX: Final = 10_000  # For each task type. Beyond it, the pause that has gone longest without a try is forgotten.
 _CAUSES_IN_CODE: Final = (Cause.BLOCKED, Cause.RESEMBLES, Cause.ERROR)  # The others can end without a deploy.
 
 
@@ -74,7 +75,8 @@ class PlainRuns:
     """Starts and ends the runs of one function that is not durable. It remembers why this process has paused them."""
 
     def __init__(self) -> None:
-        self._pauses: dict[bytes, tuple[int, Divergence]] = {}  # With the length of the history, by the task's ID.
+        # Each pause with the length of the task's history, by the task's ID.
+        self._pauses: OrderedDict[bytes, tuple[int, Divergence]] = OrderedDict()
 
     def begin(self, step_log: StepLog) -> None:
         """Raise ``Stopped`` if the task would only pause again, so that its function is not called."""
@@ -93,9 +95,10 @@ class PlainRuns:
                 "Then retry it."
             )
         divergence = step_log.divergence
-        is_lasting = divergence is not None and divergence.cause in _CAUSES_IN_CODE and not step_log.is_dry_run
-        if divergence is not None and is_lasting and len(self._pauses) < PAUSES_MAX:
+        if divergence is not None and divergence.cause in _CAUSES_IN_CODE and not step_log.is_dry_run:
             self._pauses[step_log.context.id_bytes] = (step_log.writer.next_unsent_number, divergence)
+            if len(self._pauses) > PAUSES_MAX:
+                self._pauses.popitem(last=False)
 
 
 def _stay_paused(step_log: StepLog, divergence: Divergence) -> NoReturn:
