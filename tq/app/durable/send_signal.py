@@ -57,8 +57,7 @@ def send(signal: SignalInterface, to: Receiver, value: Any, idempotency_key: str
             )
             sent = yield from as_parent(context, call)
         except Conflict as conflict:
-            # Older brokers do not report the receiver of the first signal.
-            receiver = conflict.detail.get("receiver") or (None if isinstance(to, (Unique, TaskNode)) else to)
+            receiver = conflict.detail.get("receiver")  # That of the first signal with this key.
             # The brokers keep only a hash of the first signal's bytes. A difference proves nothing if the codec is
             # randomized, or if the key was derived from the value, in which case an earlier run sent this signal.
             if receiver is None or (key == idempotency_key and not is_randomized(codec, value, signal.hint, data)):
