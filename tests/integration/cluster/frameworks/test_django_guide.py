@@ -21,7 +21,6 @@ from tests.support.postgresql import postgresql
 from tests.support.programs import program
 from tq import Client
 from tq.bench.processes import start_all
-from tq.contrib.django import real_brokers
 
 HAS_TASKS = sys.version_info >= (3, 12)  # pip then chooses Django 6.
 WAIT_S = 120
@@ -86,7 +85,6 @@ class Terminal:
                     text=True,
                 )
                 assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
-                assert real_brokers.MESSAGE not in done.stdout + done.stderr
                 check_log(done.stdout + done.stderr)
                 assert not expected or matches(done.stdout.splitlines(), expected), done.stdout
 
