@@ -6,6 +6,7 @@ import socket
 import ssl
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self
 
@@ -146,7 +147,8 @@ class FakeBroker:
             if response is CLOSE:
                 return False
             for message in response if isinstance(response, list) else [] if response is None else [response]:
-                with self._lock:
+                # A worker that quits does not wait for responses, and its last requests must still be handled.
+                with self._lock, suppress(ConnectionError):
                     sock.sendall(connection.send(message))
 
 

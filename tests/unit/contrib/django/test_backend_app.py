@@ -33,6 +33,7 @@ from tq import (
     current,
     group,
     sleep,
+    step,
 )
 from tq.contrib.django import TqBackend, app, on_commit, options, submission, waiting_thread
 from tq.contrib.django.framework import NAME, SUCCESSFUL, framework, signals
@@ -198,6 +199,29 @@ def test_replay_recognizes_a_set_in_another_order() -> None:
     with inline(own):
         travel.submit().result()
     assert calls == [{0, 8}]
+
+
+def test_plain_task_that_continues_with_its_remaining_rows_submits_each_of_them() -> None:
+    own, rows = TqBackend("rows", {"OPTIONS": {"deduplicate_replays": True}}).app, ["ana", "ana"]
+
+    @own.task
+    def notify(user: str) -> None:
+        calls.append(user)
+
+    @step
+    def connect() -> None: ...
+
+    @own.task
+    def flush() -> None:
+        connect()
+        while rows:
+            on_commit(notify).submit(rows.pop())
+            if current().attempt == 1:
+                raise ConnectionError
+
+    with inline(own):
+        flush.submit().result()
+    assert calls == ["ana", "ana"]
 
 
 class SaltedPickle:
