@@ -20,12 +20,14 @@ def test_export_lists_agree(package: ModuleType) -> None:
     tree = ast.parse(Path(str(package.__file__)).read_text(encoding="utf-8"))
     typed = {
         alias.name: node.module
-        for node in ast.walk(tree)
+        for block in tree.body
+        if isinstance(block, ast.If) and ast.unparse(block.test) == "TYPE_CHECKING"
+        for node in block.body
         if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("tq.")
         for alias in node.names
     }
     assert typed == package._MODULE_BY_NAME
-    assert set(package.__all__) - set(getattr(package, "_RENAMED", ())) == set(typed)
+    assert set(package.__all__) == set(typed)
     for name in typed:
         assert getattr(package, name) is not None
 

@@ -98,11 +98,11 @@ RULES = {
         {
             "The outbox stores them.": " ".join(SUBMIT_METHODS),
             "It raises instead.": "signal",
-            "They are meant to be visible before the commit.": "publish tell update_key_values change_notes",
+            "They are meant to be visible before the commit.": "publish update_key_values",
             "They concern a connection or a session.": "close log_in register_worker session",
             "They only read.": "audit cluster_status crons dry_run durable_tasks events explain export_history "
-            "failures get get_cron get_job get_key_values group group_members hear history hooks jobs limits list "
-            "list_all list_keys notes peek_signal plan_nodes queues read_backup states stats status steps streamed "
+            "failures get get_cron get_job get_key_values group group_members history hooks jobs limits list "
+            "list_all list_keys peek_signal plan_nodes queues read_backup states stats status steps streamed "
             "subscribe task_values wait who_am_i workers workflow",
         },
     ),
