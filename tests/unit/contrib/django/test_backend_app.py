@@ -204,14 +204,14 @@ def test_replay_recognizes_a_set_in_another_order() -> None:
 def test_plain_task_that_continues_with_its_remaining_rows_submits_each_of_them() -> None:
     own, rows = TqBackend("rows", {"OPTIONS": {"deduplicate_replays": True}}).app, ["ana", "ana"]
 
-    @own.task
+    @own.task(name="notify")
     def notify(user: str) -> None:
         calls.append(user)
 
-    @step
+    @step(name="connect")
     def connect() -> None: ...
 
-    @own.task
+    @own.task(name="flush")
     def flush() -> None:
         connect()
         while rows:
