@@ -97,7 +97,7 @@ class World:
     def __init__(self, broker: Any) -> None:
         self.broker, self.app = broker, App()
         broker.use(self.app)
-        self.idle = self.app.task(name="idle", queue="idle")(lambda: None)
+        self.idle = self.app.task(name="idle", queue="idle", undo_after=1)(lambda: None)
         self.handle = self.idle.options(id=ID).submit()
 
     def in_task(self, function: Callable[[], Any], *, is_async: bool = False) -> Any:

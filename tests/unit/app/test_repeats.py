@@ -18,8 +18,6 @@ from tq.client.operations import repeats as client_repeats
 from tq.contrib.opentelemetry import TracingClient
 from tq.contrib.outbox import Relay, outbox
 from tq.contrib.sentry import SentryClient
-from tq.statemachine.log_formats import FORMAT
-from tq.statemachine.tasks import repeats, retention
 from tq.testing import memory_broker
 
 __all__ = ["url"]
@@ -48,11 +46,8 @@ def broker():
         yield broker
 
 
-@pytest.fixture(params=["tracing", "tracing before the format", "request ID"])
-def app(request, broker, monkeypatch):
-    if request.param == "tracing before the format":
-        for module in (repeats, retention):
-            monkeypatch.setattr(module, "TRACE_HEADERS_FORMAT", FORMAT + 1)
+@pytest.fixture(params=["tracing", "request ID"])
+def app(request, broker):
     others = [RequestId()] if request.param == "request ID" else []
     return make_app(broker, TracingClient(TracerProvider()), SentryClient(), *others)
 

@@ -6,7 +6,6 @@ from tq import App, Fatal, Retry, group
 from tq.cli.commands.explain import suggest_next_steps
 from tq.errors import InvalidState, TqError
 from tq.observability.diagnostics import _check_failure_group
-from tq.statemachine.durable import compensated_children
 from tq.testing import memory_broker
 
 ONCE = Retry(max_attempts=1)
@@ -158,11 +157,9 @@ def test_rule_outlasts_the_saga(broker):
     assert not list(broker.client.list_all())
 
 
-@pytest.mark.parametrize("is_enforced", [True, False], ids=["new format", "downgrade window"])
-def test_bulk_retry_of_a_mixed_group_is_suggested_only_if_it_skips(broker, monkeypatch, is_enforced):
-    monkeypatch.setattr(compensated_children, "is_enforced", lambda _txn: is_enforced)
+def test_bulk_retry_of_a_mixed_group_is_suggested_because_it_skips_the_compensated_child(broker):
     create.submit("bob")
     saga.submit("child")
     failures = failure_group(broker)
     assert (failures.dead, failures.compensated) == (2, 1)
-    assert ("tq retry" in _check_failure_group(failures, None).command) == is_enforced
+    assert "tq retry" in _check_failure_group(failures, None).command
