@@ -191,6 +191,8 @@ def check(txn: ReadTxn, ids: set[bytes], tombstones: set[bytes]) -> None:
         id for id, task in tasks.items() if task.flags & t.HAS_CHECKPOINT_OR_STEPS
     }
     assert not any(tasks[id].state in FINAL_STATES for id in checkpointed_ids), "a checkpoint outlived its task"
+    withdrawn = {key[-16:] for key, _ in scan(txn, Table.KEYS, keys.withdrawn())}
+    assert all(id in ids or group.read(txn, id) for id in withdrawn), "a withdrawal outlived its task"
     _check_counts(txn, tasks)
     _check_names(txn, tasks)
 

@@ -174,7 +174,7 @@ class Crons:
                 return "skipped"
             if overlap == "cancel":
                 for id in behind:
-                    self.model.cancel(id, limits.CANCEL_GRACE_MS_DEFAULT)
+                    self.model.withdraw(id, limits.CANCEL_GRACE_MS_DEFAULT)
                 behind = self.unfinished_runs(cron)
         error = self.submit(command.name, cron, command.id, command.time, behind)
         return "ran" if error is None else "skipped" if isinstance(error, InvalidState) else "refused"

@@ -55,6 +55,7 @@ class Group:
     calls: list[Call] = field(default_factory=list)
     timer_ms: int | None = None
     cancelled: bool = False
+    is_withdrawn: bool = False
     abandoned: bool = False
     is_purging: bool = False
     retries: int = 0
@@ -170,7 +171,7 @@ class Groups:
     def change(self, group: Group, state: State) -> None:
         model = self.model
         if group.state in FINAL_STATES:
-            group.cancelled = group.abandoned = group.is_purging = False
+            group.cancelled = group.is_withdrawn = group.abandoned = group.is_purging = False
             group.timer_ms = None
             if group.has_children and not group.alone:
                 model.edges.notifications.append(("retried", group.id, State.RUNNING, None, 0))
@@ -241,18 +242,20 @@ class Groups:
         group = self.groups[self.original_of(group.id)]
         if group.state is State.COMPLETED or (group.state is State.RUNNING and not self.has_failed(group)):
             return [group.state, InvalidState("")]
+        group.is_withdrawn = False
         group.retries += 1
         group.alone |= alone
         self.queue_work("retry alone" if alone else "retry", group, delay)
         return [State.RUNNING, None]
 
     def reject_lost(self, id: bytes) -> list[Any] | None:
-        """Return the response to the retry of a group that has failed only because of purged members, or None."""
-        return [self.groups[id].state, InvalidState("")] if id in self.groups and self._is_lost(id) else None
+        """Return the response to the retry of a group that has failed only in purged or withdrawn members, or None."""
+        is_lost = id in self.groups and self._is_lost(id, is_named=True)
+        return [self.groups[id].state, InvalidState("")] if is_lost else None
 
-    def _is_lost(self, id: bytes) -> bool:
+    def _is_lost(self, id: bytes, *, is_named: bool = False) -> bool:
         item = self.model.edges.item(self.original_of(id))
-        if item is None:
+        if item is None or (item.is_withdrawn and item.state is not State.COMPLETED and not is_named):
             return True
         if isinstance(item, Group):
             is_changing = item.retries or (item.cancelled and item.state is State.RUNNING)

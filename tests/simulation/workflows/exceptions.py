@@ -99,15 +99,12 @@ def may_fail_on_its_keys(history: History, parent: Call) -> bool:
 def was_tolerated(history: History, call: Call, completed_parents: set[str]) -> bool:
     """A retry need not repair a failure that a completed step has tolerated. A running step may still complete.
 
-    The retry of an awaiting task restarts a cancelled step with its earlier arguments. The retry of a parent does not
-    restart a withdrawn call after which a step has started.
+    The retry of an awaiting task restarts a cancelled step with its earlier arguments.
     """
     if any(parent.name in completed_parents for parent in history.parents_of(call)):
         return True
     is_awaited = any(parent.way == "awaits" for parent in history.parents_of(call))
     continuing = {run.call.name for run in history.runs if run.is_running or (is_awaited and run.is_disturbed)}
-    if call.name in history.withdrawn and history.parents_of(call):
-        continuing = {run.call.name for run in history.runs}
     steps = (history.succeeded | continuing) - history.handlers
     for evaluation in history.evaluations():
         if evaluation.outcomes[call.name] is Outcome.FAILED:
@@ -115,6 +112,12 @@ def was_tolerated(history: History, call: Call, completed_parents: set[str]) -> 
             if steps & (evaluation.reached.keys() - before.reached.keys()):
                 return True
     return False
+
+
+def is_named_by_a_retry(workflow: Chain, call: Call) -> bool:
+    """A handle names the only part of its workflow. If it cannot find the workflow's record, it names every step."""
+    is_only_part = len(workflow.steps) == 1 and workflow.steps[0].handler is None
+    return (is_only_part or may_share_its_id(workflow)) and any(step.work == call for step in workflow.steps)
 
 
 def is_ambiguous(workflow: Chain) -> bool:

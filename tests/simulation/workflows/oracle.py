@@ -40,6 +40,8 @@ class Oracle:
             self.report("early part", f"{name} started {call.not_before_s - history.now():.1f} s before its time")
         if exceptions.is_needed_by_another_caller(history, call):
             return
+        if name in history.withdrawn and not exceptions.may_be_submitted_twice(history, call):
+            self.report("withdrawn part", f"{name} started again after it was cancelled by its own ID")
         role = "handler" if name in history.handlers else "part"
         expected = self._expected_arguments(call)
         if role == "handler" and exceptions.handles_its_parents_cancellation(history, call):
@@ -94,7 +96,8 @@ class Oracle:
         history.failed = {
             name
             for name in history.failed
-            if exceptions.was_tolerated(history, history.calls[name], completed_parents)
+            if name in history.withdrawn
+            or exceptions.was_tolerated(history, history.calls[name], completed_parents)
             or exceptions.was_never_received(history, history.calls[name])
         }
         history.unreported = set()

@@ -13,7 +13,7 @@ import pytest
 from tests.simulation.workflows.bystanders import Bystanders
 from tests.simulation.workflows.cases import LEASE_S, Action, Case
 from tests.simulation.workflows.evaluation import Outcome, format_value
-from tests.simulation.workflows.exceptions import may_share_its_id
+from tests.simulation.workflows.exceptions import is_named_by_a_retry, may_share_its_id
 from tests.simulation.workflows.history import History
 from tests.simulation.workflows.oracle import Oracle, Violation
 from tests.simulation.workflows.program import OTHERS, PARENTS, PARTS, UNSUCCESSFUL, Program
@@ -148,7 +148,8 @@ class _Scenario(ClientMiddleware):
         except InvalidState as error:
             history.note("the retry is rejected")
             history.cancelled_s, history.failed = before
-            if not unfinished:  # Otherwise, the user can wait for the parts that are still stopping.
+            # The user can wait for the parts that are still stopping, and must retry a withdrawn part by its ID.
+            if not unfinished and not history.withdrawn:
                 self._oracle.report("rejected retry", _summarize(error))
         return True
 
@@ -234,10 +235,13 @@ class _Scenario(ClientMiddleware):
     def _cancel_running_part(self) -> None:
         """Cancel one part by its own ID. For the workflow, this is a failure of that part."""
         for run in self._history.running:
+            if len(self._case.workflow.steps) > 1 and is_named_by_a_retry(self._case.workflow, run.call):
+                continue  # Whether a retry restarts it depends on whether another caller has shared the last step.
             if not (run.call.is_shared or run.is_disturbed or run.call.name in self._history.handlers):
                 self._history.note(f"cancel {run.call.name}")
                 self._history.record_failure(run.call.name)
-                self._history.withdrawn.add(run.call.name)
+                if not is_named_by_a_retry(self._case.workflow, run.call):
+                    self._history.withdrawn.add(run.call.name)
                 run.is_disturbed = True
                 self._client.cancel(run.task_id)
                 return

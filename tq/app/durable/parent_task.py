@@ -23,11 +23,11 @@ def as_parent(context: AttemptContext | None, effect: Effect[T]) -> Effect[T]:
 
 
 def retrying_children(context: AttemptContext, effect: Effect[T]) -> Effect[T]:
-    """Return an effect that may retry the task's own children with a worker's API key."""
+    """Return an effect that retries on the task's behalf. A worker's API key suffices for the task's own children."""
 
-    def find_origin(id: bytes) -> list[Any] | None:
+    def find_origin(id: bytes) -> list[Any]:
         origin = context.ensure_step_log().waits.child_origins.find(context.id_bytes, id)
-        return None if origin is None else [context.id_bytes, context.fence, *origin]
+        return [context.id_bytes, context.fence, *(origin or (b"", 0))]
 
     return _with_variable(FIND_ORIGIN, find_origin, effect)
 

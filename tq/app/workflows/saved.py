@@ -28,18 +28,14 @@ def restore_workflow(app: AppInterface, id: TaskId) -> Effects[WorkflowHandle[An
 
 
 class SavedWorkflowHandle(WorkflowHandle[Any]):
-    """A handle that leaves cancellations and retries to the broker, which can tell the shared parts from the others."""
+    """A handle that was built from the broker's record, and whose ID may be that of the task that has returned it."""
 
     __slots__ = ()
 
-    def cancel(self, *, wait: Seconds | None = None, grace: Seconds | None = None) -> str:
-        return self.app.client.cancel_workflow(self.id, wait=wait, grace=grace)
+    def _cancel(self, wait: Seconds | None, grace: Seconds | None) -> Effects[str]:
+        return (yield from client_call(self.app, Client.cancel_workflow, self.id, wait=wait, grace=grace))
 
-    async def acancel(self, *, wait: Seconds | None = None, grace: Seconds | None = None) -> str:
-        state: str = await self.app.acall(Client.cancel_workflow, self.id, wait=wait, grace=grace)
-        return state
-
-    def _retry_steps(self, delay: Seconds) -> Effects[str]:
+    def _retry(self, delay: Seconds) -> Effects[str]:
         return (yield from client_call(self.app, Client.retry_workflow, self.id, delay=delay))
 
     def result_from(self, info: TaskInfo, timeout: Seconds | None = None) -> Effects[Any]:

@@ -45,7 +45,7 @@ def dry_run(txn: ReadTxn, verb: int, task_filter: Filter, until_ms: int) -> Iter
     undo_cache: UndoCache = {}
     for state in states:
         for page in _scan_ended(txn, matcher, state, until_ms):
-            yield [task for task in page if not is_protected(txn, verb, task, undo_cache)]
+            yield [task for task in page if not is_protected(txn, verb, task_filter, task, undo_cache)]
 
 
 def _scan_unfinished(txn: ReadTxn, matcher: Matcher, states: list[State], until_ms: int) -> Iterator[list[Task]]:

@@ -17,7 +17,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import WorkflowCancel
 from tq.statemachine.durable import awaited_children, cancelled_children
 from tq.statemachine.durable.compensated_children import ANCESTORS_MAX
-from tq.statemachine.tasks import cancel
+from tq.statemachine.tasks import cancel, withdrawals
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load, must_load
 from tq.statemachine.workflows import (
@@ -45,7 +45,9 @@ def cancel_workflow(ctx: ApplyContext, command: WorkflowCancel) -> object:
     except TqError as error:
         return error
     if workflow is None:
-        cancel.cancel_task(ctx, must_load(ctx, command.id), command.grace_ms, with_handlers=True)
+        task = must_load(ctx, command.id)
+        withdrawals.record(ctx, task)
+        cancel.cancel_task(ctx, task, command.grace_ms, with_handlers=True)
     else:
         cancel_request.queue(ctx, workflow, CancelRequest(command.grace_ms, is_direct=True))
     return None

@@ -20,6 +20,8 @@ from tq.model.workflow_parts import RetryCursor
 from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.limits import key_limits
+from tq.statemachine.log_formats import WITHDRAWALS_FORMAT
+from tq.statemachine.tasks import withdrawals
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load, save
 from tq.statemachine.workflows import (
@@ -63,7 +65,7 @@ def advance(
     if cancel_request.read_oldest(ctx.txn) is not None:  # A cancellation may not have reached all parts yet.
         ctx.has_workflow_work = True
         return Progress(cursor)
-    is_first_restart = not cursor.is_restarting
+    infers_withdrawals = ctx.state_format < WITHDRAWALS_FORMAT and not cursor.is_restarting
     if not cursor.is_restarting:
         cursor, stopping = _examine(ctx, workflow, cursor.number)
         if not cursor.is_restarting:
@@ -73,7 +75,7 @@ def advance(
     parts, has_restarted = records.read_parts_from(ctx.txn, workflow.id, cursor.number, SLICE_PARTS), False
     cost = max(1, limits.GROUP_WORK_COST * len(parts))
     # Only a slice that has all of the remaining parts can tell that no step was cancelled.
-    withdrawn = _find_withdrawn_handlers(ctx, workflow, parts) if is_first_restart and len(parts) < SLICE_PARTS else []
+    withdrawn = _infer_withdrawn(ctx, workflow, parts) if infers_withdrawals and len(parts) < SLICE_PARTS else []
     for part in parts:
         has_restarted |= part not in withdrawn and restart_part(ctx, workflow, part, delay_ms, retry)
         if ctx.is_read_budget_spent or part is parts[-1]:
@@ -83,12 +85,8 @@ def advance(
     return Progress(None)
 
 
-def _find_withdrawn_handlers(ctx: ApplyContext, workflow: Workflow, parts: list[Part]) -> list[Part]:
-    """Return the error handlers that were cancelled while the workflow continued.
-
-    The handle from ``submit()`` cancels by ID, which the record does not show. Once the steps have finished, its
-    cancellation therefore looks like that of only the handlers. That handle's retry applies the same rule.
-    """
+def _infer_withdrawn(ctx: ApplyContext, workflow: Workflow, parts: list[Part]) -> list[Part]:
+    """Return the error handlers that were cancelled while the workflow continued, before ``WITHDRAWALS_FORMAT``."""
     if workflow.cancellation or workflow.has_resumed_part or ctx.state_format < replay_only.CANCELLED_HANDLERS_FORMAT:
         return []
     handlers = [part for part in parts if part.is_error_handler and is_cancelled(ctx, part.id)]
@@ -152,6 +150,8 @@ def restart_part(ctx: ApplyContext, workflow: Workflow, part: Part, delay_ms: in
         return record is not None and group_parts.retry(ctx, record, delay_ms) is None
     if task.state not in FINAL_STATES or task.state is State.COMPLETED or task.reason in NO_FAILURE:
         return False
+    if withdrawals.is_withdrawn(ctx.txn, task):
+        return False
     if part.is_error_handler:  # A handler runs at most once, so only one that never started is restored.
         is_restored = not task.fence and dependency_edges.validate_retry(ctx.txn, task, ctx.undo_cache) is None
         if is_restored:
@@ -166,8 +166,11 @@ def restart_part(ctx: ApplyContext, workflow: Workflow, part: Part, delay_ms: in
 def _keeps_cancelled_members(ctx: ApplyContext, workflow: Workflow, part: Part) -> bool:
     """Return whether a returned workflow has continued after a tolerant group: the next step has run or is out of time.
 
-    A cancelled member was then withdrawn on purpose, and did not stop the workflow.
+    A cancelled member was then withdrawn on purpose, and did not stop the workflow. From ``WITHDRAWALS_FORMAT`` on,
+    each member records that itself.
     """
+    if ctx.state_format >= WITHDRAWALS_FORMAT:
+        return False
     following = records.read_parts_from(ctx.txn, workflow.id, part.number + 1, SLICE_PARTS) if workflow.owner else []
     step = next((load(ctx, each.id) for each in following if not each.is_error_handler), None)
     if step is None or (part.id, ON_SUCCESS) in dependency_edges.read_edges_for_retry(ctx.txn, step):

@@ -43,7 +43,7 @@ def test_handler_is_restored_only_if_the_workflow_was_cancelled(cancelled, retri
 
 @pytest.mark.parametrize("is_group", [False, True])
 @pytest.mark.parametrize("retried", ["original", "saved"])
-@pytest.mark.parametrize(("cancelled", "after_s"), [("original", 10), ("saved", 10), ("each task", 1)])
+@pytest.mark.parametrize(("cancelled", "after_s"), [("original", 10), ("saved", 10), ("original", 1)])
 def test_any_handle_restores_the_handler_of_a_cancelled_workflow(cancelled, after_s, retried, is_group):
     with Shop().running() as shop:
         shop.broken = {"ship"}
@@ -51,8 +51,7 @@ def test_any_handle_restores_the_handler_of_a_cancelled_workflow(cancelled, afte
         handle = ship.on_failure(shop.work.options(tags=["refund"], delay=60), "refund", 0).submit()
         handles = {"original": handle, "saved": shop.app.workflow(handle.id)}
         shop.advance(after_s)
-        for target in map(shop.find, ["refund", "ship"]) if cancelled == "each task" else [handles[cancelled]]:
-            target.cancel(wait=60)
+        handles[cancelled].cancel(wait=60)
         handles[retried].retry()
         assert shop.find("refund").result() == "refund"
 

@@ -1,12 +1,13 @@
-"""A retry is rejected if the failed members of a group were purged, and accepted while anything else can run."""
+"""A retry is rejected if the failed parts were purged, and accepted while anything else can run."""
 
 from contextlib import contextmanager
 from types import SimpleNamespace
 
 import pytest
 
+from tests.unit.app.shop import Shop
 from tq import App, Fatal, InvalidState, group
-from tq.statemachine.workflows import purged_failures
+from tq.statemachine.workflows import futile_retries
 from tq.testing import memory_broker
 
 pytestmark = pytest.mark.roles(app="operator", reason="retries and purges tasks")
@@ -73,6 +74,35 @@ def test_retry_still_reruns_the_other_failed_members(shape, is_returned):
 
 
 def test_group_that_is_too_large_to_search_is_rejected_too(monkeypatch):
-    monkeypatch.setattr(purged_failures, "VISITS_MAX", 1)
+    monkeypatch.setattr(futile_retries, "VISITS_MAX", 1)
     with failed("group", is_returned=False, broken=[2], purged=[2]) as (_rig, handle), pytest.raises(InvalidState):
         handle.retry()
+
+
+ORDERS = {
+    "returned": lambda order, call: order.task(),
+    "in a chain": lambda order, call: order.task().then(call("last")),
+    "in a group": lambda order, call: group([order.task(), call("other")]),
+}
+
+
+@pytest.mark.parametrize("shape", ORDERS)
+@pytest.mark.parametrize("retry", [*RETRIES, "filter"])
+def test_retry_never_submits_a_returned_workflow_again_after_a_purge(shape, retry):
+    shop = Shop()
+    order = shop.returns(lambda: shop.call("charge").then(shop.call("ship")).then(shop.call("mail")))
+    with shop.running():
+        shop.broken = {"ship"}
+        handle = ORDERS[shape](order, shop.call).submit()
+        shop.broker.run_until_done()
+        shop.client.purge(shop.find("ship").id)
+        shop.broken = set()
+        if retry == "filter":
+            shop.client.retry_where(state="dead")
+        else:
+            with pytest.raises(InvalidState, match="tq run-again"):
+                RETRIES[retry](shop, handle)
+        shop.broker.run_until_done()
+        assert len(list(shop.client.list_all(tag="charge"))) == 1
+        (dead,) = shop.client.list_all(type="returns")
+        assert shop.client.wait(shop.client.run_again(dead.id).id).state == "completed"

@@ -147,5 +147,5 @@ def test_queues_expiry_outlasts_the_retry_of_a_step_that_was_still_waiting():
         handle = shop.call("draft").then(shop.call("mail")).submit()
         shop.find("mail").cancel()
         shop.broker.run_until_done()
-        handle.retry(delay=DUE_S)
+        shop.find("mail").retry(delay=DUE_S)
         assert handle.result() == "mail"

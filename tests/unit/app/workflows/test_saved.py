@@ -381,7 +381,7 @@ def test_retry_after_a_failed_last_step_reruns_a_members_workflow_only_if_it_fai
 
 
 @pytest.mark.parametrize("limit", ["deadline", "expires_in"])
-def test_retry_reruns_the_cancelled_member_of_a_strict_group_whose_next_step_is_out_of_time(limit):
+def test_workflow_whose_last_step_is_out_of_time_resumes_after_the_retry_of_its_withdrawn_member(limit):
     cancelled = str(uuid4())
 
     def build(rig):
@@ -394,14 +394,15 @@ def test_retry_reruns_the_cancelled_member_of_a_strict_group_whose_next_step_is_
         rig.app.handle(cancelled).cancel()
         rig.broker.advance(100)
         finish(rig)
+        with pytest.raises(InvalidState):
+            handle.retry()
+        rig.app.handle(cancelled).retry()
         handle.retry()
         finish(rig)
         assert handle.result() == "ab"
 
 
-@pytest.mark.parametrize(
-    ("ending", "state"), [("expires_in", "expired"), ("deadline", "dead"), ("step", "cancelled"), ("task", "cancelled")]
-)
+@pytest.mark.parametrize(("ending", "state"), [("expires_in", "expired"), ("deadline", "dead"), ("task", "cancelled")])
 def test_retry_after_an_interrupted_last_step_leaves_a_withdrawn_member_cancelled(ending, state):
     limit = {} if state == "cancelled" else {ending: 60}
     withdrawn, last = str(uuid4()), str(uuid4())
@@ -425,7 +426,7 @@ def test_retry_after_an_interrupted_last_step_leaves_a_withdrawn_member_cancelle
         rig.broker.worker(rig.app, queues=["last"])
         rig.broker.advance(1)
         if not limit:
-            (handle if ending == "task" else rig.app.handle(last)).cancel()
+            handle.cancel()
         rig.broker.run_until_done()
         assert rig.app.handle(last).status().state == state
         handle.retry()

@@ -1,7 +1,8 @@
-"""Detects a retry that could restart nothing, because the failed members of a group were purged.
+"""Detects a retry that could restart nothing, because every failure is in a part that it must leave as it is.
 
-A purged member keeps its place in the group's counts, so the group would only fail again. A group that still has
-another failed member can be retried. So can any group if the search reaches its limit.
+Such a part is a purged member, which keeps its place in its group's counts, or one that ``delegation.validate_restart``
+rejects. A group that still has another failed member can be retried. So can anything if the search reaches its limit,
+and the retry then ends in the same failure.
 """
 
 from __future__ import annotations
@@ -10,12 +11,14 @@ from typing import Final
 
 from tq.errors import InvalidState, TqError
 from tq.model.enums import State
+from tq.model.input_markers import GROUP_MARKERS
 from tq.model.task_spec import ON_SUCCESS
 from tq.statemachine import replay_only, stored_text
 from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.log_formats import WITHDRAWALS_FORMAT
 from tq.statemachine.tasks.task import HAS_PARENTS, Task
 from tq.statemachine.tasks.transitions import load
-from tq.statemachine.workflows import dependency_edges, group, group_parts, inputs, mirrors
+from tq.statemachine.workflows import delegation, dependency_edges, group, group_parts, inputs, mirrors
 from tq.statemachine.workflows.edge_rows import read_edges
 from tq.statemachine.workflows.group_record import Group
 from tq.store import keys
@@ -27,39 +30,60 @@ _DEPTH_MAX: Final = 32
 _VISIT_COST_BYTES: Final = 128
 
 
-def validate_retry(ctx: ApplyContext, id: bytes) -> TqError | None:
-    """Return an error if the task or group ``id`` has failed only because of members that were purged."""
+def validate_retry(ctx: ApplyContext, id: bytes, *, is_named: bool) -> TqError | None:
+    """Return an error if the task or group ``id`` has failed only because of parts that its retry cannot restart.
+
+    ``is_named`` means that the caller has selected the item itself, and not the workflow that ends in it.
+    """
     if ctx.state_format < replay_only.PURGED_FAILURES_FORMAT:
         return None
-    if _Search(ctx).is_lost(id, depth=0, is_in_group=False):
-        return stored_text.RETRY_AFTER_PURGE(target=id.hex()).to_error(InvalidState)
+    search = _Search(ctx, id, is_named)
+    if search.is_lost(id, depth=0, is_in_group=False):
+        return search.error or stored_text.RETRY_AFTER_PURGE(target=id.hex()).to_error(InvalidState)
     return None
 
 
 class _Search:
     """Follows a failure through dependencies, returned workflows and members. A *lost* item cannot be restarted."""
 
-    def __init__(self, ctx: ApplyContext) -> None:
-        self._ctx = ctx
+    def __init__(self, ctx: ApplyContext, target: bytes, is_named: bool) -> None:
+        self.error: InvalidState | None = None  # Why a lost item that still exists cannot be restarted.
+        self._ctx, self._target, self._is_named = ctx, target, is_named
         self._visits_left = VISITS_MAX
 
     def is_lost(self, id: bytes, *, depth: int, is_in_group: bool) -> bool:
-        """Return whether an item is lost. Outside a group, a purged task has its own error, or is submitted again."""
+        """Return whether an item is lost. Outside a group, the retry reports a purged task in another way."""
         remaining, ctx = [id], self._ctx
         while remaining and depth < _DEPTH_MAX and self._visit():
             item = load(ctx, current := remaining.pop()) or mirrors.load_original(ctx, current)
             if item is None:
                 if is_in_group:
                     return True
+            elif not (self._is_named and current == self._target) and self._is_left(item):
+                return True
             elif isinstance(item, Group):
                 if self._is_group_lost(item, depth + 1):
                     return True
             elif group_parts.has_failed(item) and item.flags & HAS_PARENTS:
                 if (delegated := inputs.read_delegate(ctx.txn, item.id)) is None:
                     remaining += self._list_unmet(item)
-                elif self.is_lost(delegated[0], depth=depth + 1, is_in_group=False):
+                elif not self._tolerates(delegated[1]) and self.is_lost(
+                    delegated[0], depth=depth + 1, is_in_group=False
+                ):
                     return True
         return False
+
+    def _is_left(self, item: Task | Group) -> bool:
+        has_failed = group_parts.has_failed(item) or (
+            item.is_cancelled if isinstance(item, Group) else item.is_stopping
+        )
+        error = delegation.validate_restart(self._ctx, item, self._target) if has_failed else None
+        self.error = error or self.error
+        return error is not None
+
+    def _tolerates(self, parameter: str) -> bool:
+        """Return whether a task can complete with the failed group that it has returned, and receives as this input."""
+        return self._ctx.state_format >= WITHDRAWALS_FORMAT and parameter[-1:] in tuple(GROUP_MARKERS)
 
     def _is_group_lost(self, record: Group, depth: int) -> bool:
         txn = self._ctx.txn

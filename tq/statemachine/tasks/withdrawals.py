@@ -1,0 +1,51 @@
+"""Records which tasks and groups were cancelled on their own, so that no other retry restarts them.
+
+An item is *withdrawn* if a caller has cancelled it by its ID, by its key or with a filter. It is not withdrawn if it
+was cancelled together with its workflow, group or parent. Only a retry that names a withdrawn item, or a filter that
+selects the state ``cancelled``, restarts it.
+
+The record is an empty row under ``keys.withdrawn(id)``, because a task's header has no flag left. It lasts until the
+item is retried or purged, even if a deadline ends the task before it has stopped.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tq.errors import InvalidState
+from tq.model.enums import FINAL_STATES, Reason
+from tq.statemachine import stored_text
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.log_formats import WITHDRAWALS_FORMAT
+from tq.statemachine.tasks.task import Task
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn, Txn
+
+if TYPE_CHECKING:
+    from tq.statemachine.workflows.group_record import Group
+
+
+def record(ctx: ApplyContext, item: Task | Group) -> None:
+    """Withdraw an item that is about to be cancelled. One that has finished or is cleaning up cannot be cancelled."""
+    if ctx.state_format >= WITHDRAWALS_FORMAT and item.state not in FINAL_STATES and item.reason != Reason.CLEANUP:
+        ctx.txn.put(Table.KEYS, _key(item), b"")
+
+
+def is_withdrawn(txn: ReadTxn, item: Task | Group) -> bool:
+    return txn.get(Table.KEYS, _key(item)) is not None
+
+
+def clear(txn: Txn, item: Task | Group) -> None:
+    txn.delete(Table.KEYS, _key(item))
+
+
+def validate_retry(txn: ReadTxn, item: Task | Group, target: bytes) -> InvalidState | None:
+    """Return an error if ``item`` is withdrawn. ``target`` is the task or group whose retry would restart it."""
+    if not is_withdrawn(txn, item):
+        return None
+    return stored_text.RETRY_OF_WITHDRAWN(target=target.hex(), id=item.id.hex()).to_error(InvalidState)
+
+
+def _key(item: Task | Group) -> bytes:
+    return keys.withdrawn(item.id if isinstance(item, Task) else item.original or item.id)
