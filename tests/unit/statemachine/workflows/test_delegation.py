@@ -411,3 +411,13 @@ def test_retry_runs_each_task_of_a_delegated_diamond_once(parents: dict[int, lis
         ran.append(int.from_bytes(held[0][0]))
         d.complete(*held[0])
     assert (ran[0], sorted(ran[1:3]), ran[3:]) == (2, [3, 4], [5, 1])
+
+
+def test_retried_delegator_does_not_wait_for_a_withdrawn_delegate() -> None:
+    d = Driver()
+    set_up_delegation(d)
+    d.execute(c.Cancel([id_of(2), id_of(1)], 0))
+    operation = d.new_operation_id()
+    d.execute(c.JobBegin(operation, 0, Filter(states=(State.CANCELLED,)).to_command(), limit=1))
+    assert d.execute(c.JobStep(operation, 500))["done"] == 1
+    assert (d.state(1), d.state(2)) == ("pending", "cancelled")
