@@ -11,7 +11,7 @@ import attrs
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound, TqError
 from tq.model.enums import FINAL_STATES, State, SubmitOutcome
-from tq.model.task_spec import ON_SUCCESS
+from tq.model.task_spec import ON_DONE, ON_SUCCESS
 from tq.statemachine import commands as c
 
 if TYPE_CHECKING:
@@ -99,6 +99,16 @@ class Groups:
         same = {id: used.get(self.submission.original_of(id), id) for id, _on in spec.depends_on}
         edges = tuple(sorted({(same[id], on) for id, on in spec.depends_on}))
         return spec._replace(depends_on=edges, inputs=tuple((same.get(id, id), to) for id, to in spec.inputs))
+
+    def misses_results(self, spec: Spec) -> bool:
+        """Return whether a task would run after a group of its own request that is a cancelled one."""
+        if self.submission is None:
+            return False
+        duplicates = {item[2] for item in self.submission.items if item and item[0] == SubmitOutcome.DUPLICATE}
+        tolerated = [
+            self.submission.original_of(id) for id, on in spec.depends_on if on == ON_DONE and id in duplicates
+        ]
+        return any(id in self.groups and self.groups[id].cancelled for id in tolerated)
 
     def state_of(self, member: Member) -> tuple[State, str | None]:
         if member.purged_as is not None:

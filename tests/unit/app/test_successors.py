@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.app.shop import Shop
-from tq import InvalidState, Unique, WaitTimeout, group, step
+from tq import InvalidRequest, InvalidState, Unique, WaitTimeout, group, step
 
 
 def start_and_cancel(shop, workflow):
@@ -103,14 +103,45 @@ def test_signal_reaches_the_stopping_task_until_it_has_a_successor():
         assert new.result() == ["b", "c"]
 
 
-@pytest.mark.parametrize(
-    ("key", "pause_s", "warnings"), [("idempotency_key", 0, 1), ("idempotency_key", 4, 1), ("unique", 0, 0)]
-)
-def test_resubmitted_tolerant_group_warns_about_cancelled_members(caplog, key, pause_s, warnings):
+def chord(shop, key, names="ab", failed="skip"):
+    return group([shop.call(name, **{key: name}) for name in names], failed=failed).then(shop.call("publish"))
+
+
+@pytest.mark.parametrize("pause_s", [0, 4])
+@pytest.mark.parametrize("failed", ["skip", "keep"])
+@pytest.mark.parametrize("names", ["ab", "ba"])
+def test_step_after_a_cancelled_tolerant_group_is_rejected(pause_s, failed, names):
     with Shop().running() as shop:
-        workflow = group([shop.call(name, **{key: name}) for name in "ab"], failed="skip").then(shop.call("publish"))
-        start_and_cancel(shop, workflow)
+        start_and_cancel(shop, chord(shop, "idempotency_key"))
         shop.advance(pause_s)
+        with pytest.raises(InvalidRequest):
+            chord(shop, "idempotency_key", names, failed).submit()
+        shop.broker.run_until_done()
+        assert "publish" not in shop.started_s
+
+
+def test_cancelled_tolerant_group_with_unique_keys_can_be_submitted_again():
+    with Shop().running() as shop:
+        start_and_cancel(shop, chord(shop, "unique"))
+        assert chord(shop, "unique").submit().result() == "publish"
+
+
+@pytest.mark.roles(app="operator", reason="calls `retry`")
+def test_durable_task_pauses_until_the_cancelled_group_is_retried():
+    shop = Shop()
+    parent = shop.awaits(lambda: chord(shop, "idempotency_key"))
+    with shop.running():
+        old = start_and_cancel(shop, chord(shop, "idempotency_key"))
+        handle = parent.submit()
+        shop.advance(60)
+        assert (handle.status().reason, "publish" in shop.started_s) == ("diverged", False)
+        old.retry()
+        assert handle.result() == "publish"
+
+
+def test_tolerant_group_warns_about_a_member_whose_key_refers_to_a_cancelled_task(caplog):
+    with Shop().running() as shop:
+        start_and_cancel(shop, shop.call("a", idempotency_key="a"))
         caplog.clear()
-        workflow.submit()
-        assert [record.name for record in caplog.records] == ["tq.app"] * warnings
+        chord(shop, "idempotency_key").submit()
+        assert [record.name for record in caplog.records] == ["tq.app"]

@@ -73,6 +73,7 @@ def test_displayed_wording_of_stored_messages(snapshot: Any) -> None:
 def test_stored_messages_decode_to_their_fields_and_hide_references(state_format) -> None:
     without_sentence = {stored_text.INVALID_LIMITS, stored_text.BATCH_LOST, stored_text.RETRY_OF_UNDONE_CHILD}
     without_sentence |= {stored_text.RETRY_AFTER_PURGE, stored_text.RETRY_OF_WITHDRAWN, stored_text.RETRY_WOULD_REPEAT}
+    without_sentence.add(stored_text.INPUT_CANCELLED)
     newer = without_sentence if state_format < MESSAGE_CODES_FORMAT else set()
     for template in set(TEMPLATES.values()) - {stored_text.TIMED_OUT} - newer:
         message = example(template)

@@ -99,8 +99,8 @@ def retry(
 ) -> None:
     """Retry dead, cancelled, expired or skipped tasks.
 
-    Select the tasks by ID or with filter options. A retried task keeps its ID. To run a finished task as a new task,
-    use tq run-again.
+    Select the tasks by ID or with filter options. A filter selects cancelled tasks only with --state cancelled. A
+    retried task keeps its ID. To run a finished task as a new task, use tq run-again.
 
     Example: tq retry --state dead --queue mail --ended-since 2h --dry-run
 

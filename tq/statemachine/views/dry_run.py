@@ -9,7 +9,7 @@ from tq import limits
 from tq.errors import TqError
 from tq.model.enums import JOB_CANCEL, State
 from tq.statemachine.durable.compensated_children import UndoCache
-from tq.statemachine.tasks.bulk_jobs import is_cancel_candidate, is_protected, target_states
+from tq.statemachine.tasks.bulk_jobs import is_cancel_candidate, is_protected, spares_cancelled, target_states
 from tq.statemachine.tasks.task import Task, unpack
 from tq.statemachine.views.filters import Filter, Matcher
 from tq.store import keys
@@ -43,9 +43,10 @@ def dry_run(txn: ReadTxn, verb: int, task_filter: Filter, until_ms: int) -> Iter
         yield from _scan_unfinished(txn, matcher, states, until_ms)
         return
     undo_cache: UndoCache = {}
+    is_sparing = spares_cancelled(txn, task_filter)
     for state in states:
         for page in _scan_ended(txn, matcher, state, until_ms):
-            yield [task for task in page if not is_protected(txn, verb, task_filter, task, undo_cache)]
+            yield [task for task in page if not is_protected(txn, verb, task, undo_cache, is_sparing=is_sparing)]
 
 
 def _scan_unfinished(txn: ReadTxn, matcher: Matcher, states: list[State], until_ms: int) -> Iterator[list[Task]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -20,10 +21,9 @@ from tq import (
     WaitTimeout,
     current,
     group,
+    step,
 )
-from tq.app.workflows import nested_policies
 from tq.testing import MemoryBroker, inline, memory_broker
-from tq.util.warn_once import OnceLogger
 
 app = App()
 
@@ -383,36 +383,62 @@ def test_invalid_groups_are_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("policies", "is_followed", "warning_count"),
+    ("policies", "is_followed", "is_rejected"),
     [
-        (["skip", "stop"], False, 1),
-        (["keep", "stop"], False, 1),
-        (["keep", "skip"], False, 1),
-        (["skip", "skip", "stop"], False, 2),
-        (["skip", "stop"], True, 0),
-        (["skip", "skip"], False, 0),
-        (["stop", "keep"], False, 0),
-        (["skip", "stop", "skip"], False, 0),
+        (["skip", "stop"], False, True),
+        (["keep", "stop"], False, True),
+        (["keep", "skip"], False, True),
+        (["skip", "skip", "stop"], False, True),
+        (["skip", "stop"], True, False),
+        (["skip", "skip"], False, False),
+        (["stop", "keep"], False, False),
+        (["skip", "stop", "skip"], False, False),
     ],
 )
-def test_ignored_policy_of_a_nested_group_is_logged_once(
-    broker: MemoryBroker,
-    caplog: pytest.LogCaptureFixture,
-    monkeypatch: pytest.MonkeyPatch,
-    policies: list[Any],
-    is_followed: bool,
-    warning_count: int,
-) -> None:
-    monkeypatch.setattr(nested_policies, "_IGNORED_POLICIES", OnceLogger())
+def test_nested_group_is_rejected_if_its_policy_would_be_ignored(broker, policies, is_followed, is_rejected) -> None:
     innermost, *outer = policies
     flow: Any = group([half.task(1), half.task(2)], failed=innermost)
     if is_followed:
         flow = flow.then(kinds)
     for policy in outer:
         flow = group([flow], failed=policy)
-    flow.submit()
-    flow.submit()
-    assert len([record for record in caplog.records if record.name == "tq.app"]) == warning_count
+    with pytest.raises(InvalidRequest) if is_rejected else nullcontext():
+        flow.submit()
+    assert bool(list(broker.client.list_all())) != is_rejected
+
+
+@pytest.mark.parametrize("way", ["returns", "awaits", "submits"])
+def test_ignored_policy_pauses_a_durable_task_until_a_deploy_fixes_it(way) -> None:
+    own, outer_policy, calls = App(), ["stop"], []
+    work = own.task(name="work")(lambda: calls.append("work"))
+
+    @step(name="charge", undo=own.task(name="refund")(lambda: calls.append("refund")))
+    def charge() -> None:
+        calls.append("charge")
+
+    @own.durable_task(name="order")
+    def order():
+        charge()
+        flow = group([group([work.task()], failed="skip")], failed=outer_policy[0])
+        return flow if way == "returns" else (flow if way == "awaits" else flow.submit()).result()
+
+    with memory_broker() as broker:
+        broker.run(own)
+        handle = order.submit()
+        broker.advance(3600)
+        assert (handle.status().reason, calls) == ("diverged", ["charge"])
+        outer_policy[0] = "skip"
+        assert (handle.result(), calls) == ([[None]], ["charge", "work"])
+
+
+def test_plain_task_that_returns_an_ignored_policy_submits_nothing() -> None:
+    own = App()
+    work = own.task(name="work")(lambda: None)
+    plan = own.task(name="plan")(lambda: group([group([work.task()], failed="skip")]))
+    with memory_broker() as broker:
+        broker.run(own)
+        assert broker.client.wait(plan.submit().id).state == "dead"
+        assert not list(broker.client.list_all(type="work"))
 
 
 def test_conflict_of_a_shared_member_suggests_a_wrapper(broker: MemoryBroker) -> None:

@@ -172,6 +172,7 @@ def test_jobs_are_listed_until_deduplication_window_ends() -> None:
     d.now_ms += limits.TOMBSTONE_KEEP_MS_DEFAULT
     assert d.advance(Timer.OPERATION) == 3
     assert len(bulk_jobs.list_page(d.txn, 9, None)[0]) == 2
+    d.execute(c.Purge(d.new_operation_id(), [id_of(1)]))
     assert d.txn.count(Table.KEYS) == 0
     with pytest.raises(NotFound):
         bulk_jobs.find(d.txn, finished[0])

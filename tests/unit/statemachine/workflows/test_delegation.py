@@ -144,14 +144,17 @@ def test_delegates_end_with_delegator(how: str) -> None:
     assert (d.state(1), d.state(6), d.state(8)) == ("pending", "pending", "pending"), "awaited, older, or for this"
 
 
-def test_bulk_retry_includes_delegates() -> None:
+@pytest.mark.parametrize(
+    ("states", "expected"), [((State.CANCELLED,), ("waiting", "pending")), (None, ("cancelled", "cancelled"))]
+)
+def test_bulk_retry_restarts_a_cancelled_task_and_its_delegate_only_if_it_selects_that_state(states, expected) -> None:
     d = Driver()
     set_up_delegation(d)
     d.execute(c.Cancel([id_of(1)], 0))
     operation = d.new_operation_id()
-    d.execute(c.JobBegin(operation, 0, Filter().to_command()))
+    d.execute(c.JobBegin(operation, 0, Filter(states=states).to_command()))
     assert d.execute(c.JobStep(operation, 500))["end"] == "finished"
-    assert (d.state(1), d.state(2)) == ("waiting", "pending")
+    assert (d.state(1), d.state(2)) == expected
 
 
 @pytest.mark.slow

@@ -65,10 +65,11 @@ def test_retried_group_resumes_immediately(failed: int) -> None:
     d.open_session()
     build_group(d, GROUP, range(2_000))
     d.submit(9_000, type="total", depends_on=((GROUP, 0),))
-    d.execute(c.Cancel([id_of(failed)], 0))
     for _ in range(2):
-        done = [[id, fence, int(Outcome.COMPLETE), ["", b""]] for id, fence in d.claim(1_000)]
-        d.execute(c.Report(SESSION, done, 0))
+        grants = dict(d.claim(1_000))
+        if id_of(failed) in grants:
+            d.fail(id_of(failed), grants.pop(id_of(failed)), permanent=True)
+        d.execute(c.Report(SESSION, [[id, fence, int(Outcome.COMPLETE), ["", b""]] for id, fence in grants.items()], 0))
     assert [queries.get_task(d.txn, id, 0)["state"] for id in (GROUP, id_of(9_000))] == ["dead", "skipped"]
     assert d.execute(c.Retry(b"r" * 16, [GROUP], 0)) == [[State.RUNNING, None]]
     assert [queries.get_task(d.txn, id, 0)["state"] for id in (GROUP, id_of(9_000))] == ["running", "waiting"]
@@ -304,7 +305,9 @@ def test_retry_reaches_the_members_beyond_the_read_budget() -> None:
     for id in ids:
         large = encode(Spec(id, "echo", bytes(limits.SLICE_BYTES_MAX)))
         d.execute(c.SubmitGroups([large], [[group_id, None, None if id == ids[-1] else 60_000, [id], []]]))
-    d.execute(c.Cancel(ids, 0))
+    d.execute(c.Cancel([group_id], 0))
+    while queries.has_workflow_work(d.txn):
+        d.execute(c.DependentsStep())
     d.execute(c.Retry(d.new_operation_id(), [group_id]))
     assert d.state(3) == "cancelled"
     for _ in ids:
