@@ -97,6 +97,22 @@ def test_retried_durable_task_leaves_the_withdrawn_task_that_it_has_awaited(is_o
         assert handle.result() == "mail"
 
 
+@pytest.mark.parametrize("is_group", [False, True])
+@pytest.mark.parametrize("cancelled", ["workflow", "parent"])
+def test_retried_durable_task_resumes_its_workflow_only_if_that_was_cancelled_with_it(is_group, cancelled):
+    shop = Shop()
+    parent = shop.awaits(lambda: group([shop.call("log")]) if is_group else shop.call("mail").then(shop.call("log")))
+    with shop.running():
+        handle = parent.submit()
+        shop.advance(1)
+        log = shop.find("log").status()
+        workflow = shop.app.workflow(log.group or log.id)
+        (workflow if cancelled == "workflow" else handle).cancel()
+        shop.broker.run_until_done()
+        handle.retry()
+        assert states(shop, "log") == ["cancelled" if cancelled == "workflow" else "completed"]
+
+
 @pytest.mark.parametrize("way", ["handle", "returns", "awaits"])
 def test_withdrawal_outlasts_the_cancellation_of_the_whole_workflow(way):
     shop = Shop()
