@@ -270,7 +270,7 @@ def test_retry_includes_skipped_dependents(client: Client) -> None:
     first = client.submit("echo").id
     then = client.submit("echo", depends_on=[first]).id
     client.cancel(first)
-    with pytest.raises(InvalidState, match="it would be skipped again"):
+    with pytest.raises(InvalidState, match=first.replace("-", "")):
         client.retry(then)
     client.retry(first, alone=True)
     assert client.get(then).state == "skipped"

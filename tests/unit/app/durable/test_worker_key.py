@@ -171,9 +171,9 @@ class LeaseHolder:
         (grant,) = self.session.claim(1)
         return grant
 
-    def submit_cancelled(self, queue="shop", **options):
-        id = self.broker.client.submit("job", queue=queue, **options).raw_id
-        self.broker.client.cancel(id)
+    def submit_expired(self, queue="shop", **options):
+        id = self.broker.client.submit("job", queue=queue, expires_in=0.01, **options).raw_id
+        self.broker.advance(0.1)
         return id
 
     def retry(self, ids, **fields):
@@ -193,8 +193,8 @@ def holder():
 
 
 def test_lease_holder_may_retry_only_the_child(holder):
-    child = holder.submit_cancelled(id=holder.child)
-    lookalike = holder.submit_cancelled(id=child[:6] + bytes(10))
+    child = holder.submit_expired(id=holder.child)
+    lookalike = holder.submit_expired(id=child[:6] + bytes(10))
     id, fence, seed, index = holder.origin
     for ids, fields in [
         ([lookalike], {}),
@@ -207,29 +207,36 @@ def test_lease_holder_may_retry_only_the_child(holder):
         with pytest.raises(PermissionDenied):
             holder.retry(ids, **fields)
     holder.retry([child])
-    assert holder.client.states([child, lookalike]) == ["pending", "cancelled"]
+    assert holder.client.states([child, lookalike]) == ["pending", "expired"]
 
 
 @pytest.mark.parametrize("role", ["worker", "app"])
 def test_another_key_may_not_retry_the_child(holder, role):
     holder.client = holder.connect("other", role)
     with pytest.raises(PermissionDenied):
-        holder.retry([holder.submit_cancelled(id=holder.child)])
+        holder.retry([holder.submit_expired(id=holder.child)])
+
+
+def test_lease_holder_may_not_retry_a_withdrawn_child(holder):
+    holder.client.cancel(holder.client.submit("job", queue="shop", id=holder.child).id)
+    with pytest.raises(InvalidState):
+        holder.retry([holder.child])
+    assert holder.client.states([holder.child]) == ["cancelled"]
 
 
 def test_permission_ends_with_the_lease(holder):
     holder.session.close()
     with pytest.raises(PermissionDenied):
-        holder.retry([holder.submit_cancelled(id=holder.child)])
+        holder.retry([holder.submit_expired(id=holder.child)])
 
 
 def test_child_in_a_hidden_queue_looks_missing(holder):
     with pytest.raises(NotFound) as missing:
         holder.retry([holder.child])
     with pytest.raises(NotFound) as hidden:
-        holder.retry([holder.submit_cancelled("bank", id=holder.child)])
+        holder.retry([holder.submit_expired("bank", id=holder.child)])
     assert (str(hidden.value), hidden.value.detail) == (str(missing.value), missing.value.detail)
-    assert holder.broker.client.states([holder.child]) == ["cancelled"]
+    assert holder.broker.client.states([holder.child]) == ["expired"]
 
 
 def test_retry_of_an_unfinished_child_is_not_proposed(holder):

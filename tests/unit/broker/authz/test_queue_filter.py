@@ -139,16 +139,22 @@ def reworded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("reworded")
-def test_rejected_retry_does_not_reveal_a_hidden_dependency(both: Both) -> None:
+@pytest.mark.parametrize("state", ["dead", "cancelled"])
+def test_rejected_retry_does_not_reveal_a_hidden_dependency(both: Both, state: str) -> None:
     both.admin.submit(task(5, queue="mail.a", depends_on=((OTHER, ON_SUCCESS),)))
-    both.admin.call(m.CancelTask, [OTHER], 0)
+    if state == "cancelled":
+        both.admin.call(m.CancelTask, [OTHER], 0)
+    else:
+        session = both.admin.register(queues=("secret",))
+        (grant,) = both.admin.claim(session, 1)
+        both.admin.report(session, [OTHER, grant[3], int(Outcome.FAIL), [["Error", "", ""], True, None]])
     (unrestricted,) = both.admin.call(m.RetryTasks, b"o" * 16, [task_id(5)]).items
-    assert from_wire(unrestricted[1]).message == f"success/{OTHER.hex()}/cancelled"
+    assert OTHER.hex() in from_wire(unrestricted[1]).message
     for _ in range(2):  # The second response is the stored one.
         ((_state, error),) = both.ana.call(m.RetryTasks, b"p" * 16, [task_id(5)]).items
         assert from_wire(error).code == "INVALID_STATE"
         assert OTHER.hex() not in str(error)
-        assert "cancelled" not in str(error)
+        assert state not in str(error)
 
 
 @pytest.mark.usefixtures("reworded")
