@@ -120,7 +120,7 @@ def test_durable_tasks_child_keeps_its_delay_after_a_failure(shape):
 
 RETRIES = {
     "task": lambda shop, _handle: shop.find("mail").retry(delay=DUE_S),
-    "filter": lambda shop, _handle: shop.client.retry_where(tag="mail", delay=DUE_S),
+    "filter": lambda shop, _handle: shop.client.retry_where(tag="mail", state="cancelled", delay=DUE_S),
     "original handle": lambda _shop, handle: handle.retry(delay=DUE_S),
     "saved ID": lambda shop, handle: shop.app.workflow(handle.id).retry(delay=DUE_S),
 }
