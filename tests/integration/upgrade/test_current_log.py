@@ -13,6 +13,7 @@ import pytest
 from tests.integration.upgrade import golden_logs, released
 from tests.integration.upgrade.conftest import Old
 from tests.integration.upgrade.golden_logs import Log
+from tq.broker.leader.services import incremental
 from tq.sim.scenario import play
 
 SEEDS = range(1, 201 if os.environ.get("TQ_LONG") == "1" else 4)
@@ -21,7 +22,8 @@ SEEDS = range(1, 201 if os.environ.get("TQ_LONG") == "1" else 4)
 @pytest.mark.usefixtures("quiet")
 @pytest.mark.parametrize("old", [released.FOURTEENTH], indirect=True, ids=lambda release: release.commit)
 @pytest.mark.parametrize("seed", SEEDS)
-def test_release_applies_current_log_identically(seed: int, old: Old) -> None:
+def test_release_applies_current_log_identically(seed: int, old: Old, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(incremental, "next_format_upgrade", lambda *_: None)  # As during the downgrade window.
     cluster = play(seed).cluster
     broker = next(host.broker for host in cluster.hosts.values() if host.broker is not None)
     entries = [(index, entry.data) for index, entry in sorted(cluster.committed.entries.items()) if entry.data]

@@ -14,7 +14,7 @@ from tests.integration.upgrade.versions import SETTINGS, WAIT_S, run, use_versio
 from tests.support.stored_tasks import open_state
 from tq.broker.offline import restore
 from tq.statemachine import format_version
-from tq.statemachine.log_formats import FORMAT
+from tq.statemachine.log_formats import OLDEST_LIVE
 from tq.statemachine.tasks import tombstones
 from tq.store.store import STORE_FORMAT
 from tq.system import RealClock, RealDisk, RealRandom
@@ -58,7 +58,7 @@ def test_tombstones_survive_upgrade_and_restore(sandbox: Sandbox, old: Old) -> N
         restore.restore(disk, RealClock(), RealRandom(), "n1", stream)
     disk.unlock()
     with open_state(str(restored)) as txn:
-        assert format_version.load(txn) == FORMAT
+        assert format_version.load(txn) == OLDEST_LIVE
         ids = [bytes.fromhex(id.replace("-", "")) for id in purged.values()]
         assert all(tombstones.find(txn, id) for id in ids)
         assert [tombstones.queues_of(txn, id) for id in ids] == [None, ["default"]]

@@ -14,7 +14,7 @@ from tests.integration.upgrade import basic_workload, released, workflow_workloa
 from tests.integration.upgrade.conftest import OLDER_RELEASES, Old
 from tests.integration.upgrade.versions import HERE, SETTINGS, WAIT_S, is_caught_up, read_digest, run, use_version
 from tq import Client, NotFound
-from tq.statemachine.log_formats import FORMAT
+from tq.statemachine.log_formats import OLDEST_LIVE
 
 UNCOMMITTED_ID = "00000000-0000-4000-8000-000000000001"
 """The task whose submission reaches only the last leader's log."""
@@ -102,7 +102,7 @@ class KilledCluster:
     def verify_replicas(self, folder: Path) -> None:
         with Client([node.address for node in self.nodes], timeout=WAIT_S) as client:
             eventually("all nodes are caught up and idle", lambda: is_caught_up(client), self.ahead, WAIT_S)
-            assert [node["log_format"] for node in client.cluster_status()["nodes"]] == [FORMAT] * 3
+            assert [node["log_format"] for node in client.cluster_status()["nodes"]] == [OLDEST_LIVE] * 3
         for node in self.nodes:
             node.kill()
         assert len({read_digest(folder, node) for node in self.nodes}) == 1

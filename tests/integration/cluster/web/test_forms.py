@@ -194,7 +194,7 @@ def bulk_operations(visit: Visit) -> None:
     visit.submit()
     cancel = ("cancel", "Cancel", ["cancelled"])
     for verb, label, states in cancel, ("retry", "Retry", ["pending"]), cancel, ("purge", "Delete", []):
-        visit.open(f"/bulk/{verb}_tasks?queue={visit.name}")
+        visit.open(f"/bulk/{verb}_tasks?queue={visit.name}" + ("&state=cancelled" if verb == "retry" else ""))
         visit.press(f"{label} 1 task")
         assert visit.list_states() == states
 

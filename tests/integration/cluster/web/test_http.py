@@ -216,7 +216,8 @@ def test_bulk_operations_require_a_filter(web: WebServer, queue: str) -> None:
     )
     assert web.request("POST", "/tasks/cancel", {"id_prefix": newer}).json["done"] == 1
     assert web.request("DELETE", f"/tasks/{newer}").status == 200
-    assert web.request("POST", "/tasks/retry", {"queue": queue}).json["done"] == 3
+    assert web.request("POST", "/tasks/retry", {"queue": queue}).json["done"] == 0
+    assert web.request("POST", "/tasks/retry", {"queue": queue, "state": ["cancelled"]}).json["done"] == 3
     assert web.request("GET", f"/scale?queue={queue}").json["ready"] == 3
     assert web.request("POST", "/tasks/purge", {"queue": queue}).json["done"] == 0
 
