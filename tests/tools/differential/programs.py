@@ -122,14 +122,18 @@ class _Generator:
             is_by_id = verb in ("cancel", "retry") and self._random.random() < 0.4
             yield Action(verb, pause_s, self._random.randrange(60), is_by_id)
 
-    def _chain(self, depth: int) -> Chain:
+    def _chain(self, depth: int, outer_policy: str | None = None) -> Chain:
+        """Return a chain. ``outer_policy`` is that of the group whose results contain the chain's result."""
         shapes = ["c", "c", "c", "c", "c", "cc", "g", "gc"] if depth else ["c", "c", "cc", "g", "gc", "gc", "cg", "gg"]
         shape = self._random.choice(shapes) if depth < 3 and self._calls < CALLS_MAX else "c"
-        return Chain(tuple(self._call(depth) if letter == "c" else self._group(depth) for letter in shape))
+        steps = [self._call(depth) if letter == "c" else self._group(depth) for letter in shape[:-1]]
+        return Chain((*steps, self._call(depth) if shape[-1] == "c" else self._group(depth, outer_policy)))
 
-    def _group(self, depth: int) -> Step:
-        members = tuple(self._chain(depth + 1) for _ in range(self._random.choice([1, 2, 2])))
-        return Step(Group(members, self._random.choice(["stop", "skip", "skip"])))
+    def _group(self, depth: int, outer_policy: str | None = None) -> Step:
+        # A tolerant group among the results of a strict one is rejected.
+        policy = "stop" if outer_policy == "stop" else self._random.choice(["stop", "skip", "skip"])
+        count = self._random.choice([1, 2, 2])
+        return Step(Group(tuple(self._chain(depth + 1, outer_policy or policy) for _ in range(count)), policy))
 
     def _call(self, depth: int) -> Step:
         self._calls += 1
