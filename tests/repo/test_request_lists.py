@@ -54,6 +54,7 @@ RULES = {
             "They concern the connection.": "Hello Ping GiveUp Unsubscribe WhoAmI LogIn",
             "They are listings.": "Stats Failures History ClusterStatus Audit Declarations ListDurable Hooks Backup",
             "Its handler catches up.": "Subscribe",
+            "It has no miss.": "GetCancellation",
         },
     ),
     "LEADER_READS: a rejected read never has an unknown outcome": (

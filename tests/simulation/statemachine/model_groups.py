@@ -407,6 +407,8 @@ class GroupSubmission:
                 raise Conflict("")
             calls = [Call(meant, named in steps, True, b"") for named, meant in members.items()]
             return SubmitOutcome.DUPLICATE, other.state, self._order(other, calls, is_open=open_ms is not None)
+        if any(self._is_cancelled(member.id) for member in new if not self._is_new(member.id)):
+            raise InvalidRequest("")
         if name is None and group is not None and (new or not self._has_row_for(group, self.named[id])):
             known = [named for named in known if named == members[named]]
         calls = self.calls[id] = []
@@ -475,6 +477,11 @@ class GroupSubmission:
         if task is None or task.spec.queue != queues[-1] or (group is not None and self._may_wait(task)):
             raise Conflict("")
         return None
+
+    def _is_cancelled(self, id: bytes) -> bool:
+        task = self.model.tasks[id]
+        state = task.cleanup.state if task.reason == "cleanup" else task.state
+        return task.cancelling or (state is State.CANCELLED and task.reason != "replaced")
 
     def _is_new(self, id: bytes) -> bool:
         if id in self.plans:

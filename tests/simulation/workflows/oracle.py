@@ -27,7 +27,8 @@ class Oracle:
     def __init__(self, history: History) -> None:
         self._history = history
         self._due_handlers: set[str] = set()  # A retry does not recall the handler of an earlier failure.
-        self._was_retried = False
+        self._retry_count = 0
+        self._repaired_at: dict[str, int] = {}  # The number of runs when a retry last addressed a handler's failure.
         self.violations: list[Violation] = []
 
     def report(self, kind: str, description: str) -> None:
@@ -75,6 +76,7 @@ class Oracle:
         results = {evaluation.result for evaluation in evaluations}
         due = set.intersection(*(set(evaluation.reached) for evaluation in evaluations))
         missing = due - history.succeeded - history.failed
+        missing |= {name for name in due & self._repaired_at.keys() if not self._has_handled_again(name)}
         missing -= {name for name in history.handlers if exceptions.may_not_finish(history, history.calls[name])}
         ending = f"the workflow is {state} with {error or result}"
         if history.cancelled_s is not None:
@@ -89,8 +91,8 @@ class Oracle:
         """Expect an undisturbed run from now on, because the workflow is being retried."""
         history = self._history
         history.failed = history.failed | self._parents_with_held_keys()
-        for evaluation in history.evaluations():
-            self._due_handlers |= history.handlers & evaluation.reached.keys()
+        due_handlers = self._list_reached_handlers()
+        self._due_handlers |= due_handlers
         # A handler that a cancellation has interrupted is resumed, even if another cancellation had caused it.
         self._due_handlers |= history.handlers & {run.call.name for run in history.runs if run.is_disturbed}
         history.failed = {
@@ -101,7 +103,19 @@ class Oracle:
             or exceptions.was_never_received(history, history.calls[name])
         }
         history.unreported = set()
-        self._was_retried, history.cancelled_s = True, None
+        self._repaired_at |= dict.fromkeys(due_handlers - self._list_reached_handlers(), len(history.runs))
+        self._retry_count, history.cancelled_s = self._retry_count + 1, None
+
+    def forget_resumption(self) -> None:
+        """Expect no handler to run again because of a retry that has been rejected."""
+        self._repaired_at = {name: at for name, at in self._repaired_at.items() if at < len(self._history.runs)}
+
+    def _list_reached_handlers(self) -> set[str]:
+        history = self._history
+        return {name for evaluation in history.evaluations() for name in history.handlers & evaluation.reached.keys()}
+
+    def _has_handled_again(self, name: str) -> bool:
+        return any(run.call.name == name for run in self._history.runs[self._repaired_at[name] :])
 
     def _expected_arguments(self, call: Call) -> set[str]:
         """Return the arguments with which a call may start now. The set is empty if the call must not start."""
@@ -119,6 +133,9 @@ class Oracle:
 
     def _is_repeat(self, call: Call) -> bool:
         history = self._history
+        successes = sum(run.call == call and run.has_succeeded and not run.is_disturbed for run in history.runs)
+        if call.name in history.handlers and successes <= self._retry_count:  # Each retry can end in a new failure.
+            return False
         return (
             call.body is None  # A parent's function may run again, provided that its parts do not.
             and call.name in history.succeeded
@@ -131,7 +148,7 @@ class Oracle:
             return "missing handler"
         if result is not Outcome.FAILED:
             return "incomplete result"
-        return "not resumed" if self._was_retried else "needless failure"
+        return "not resumed" if self._retry_count else "needless failure"
 
 
 def _either(values: Iterable[str | Outcome]) -> str:

@@ -148,6 +148,7 @@ class _Scenario(ClientMiddleware):
         except InvalidState as error:
             history.note("the retry is rejected")
             history.cancelled_s, history.failed = before
+            self._oracle.forget_resumption()
             # The user can wait for the parts that are still stopping, and must retry a withdrawn part by its ID.
             if not unfinished and not history.withdrawn:
                 self._oracle.report("rejected retry", _summarize(error))

@@ -139,9 +139,36 @@ def test_durable_task_pauses_until_the_cancelled_group_is_retried():
         assert handle.result() == "publish"
 
 
-def test_tolerant_group_warns_about_a_member_whose_key_refers_to_a_cancelled_task(caplog):
+KEYED_GROUPS = {
+    "skip": lambda shop, a: group([a, shop.call("b")], failed="skip").then(shop.call("publish")),
+    "keep": lambda shop, a: group([a, shop.call("b")], failed="keep").then(shop.call("publish")),
+    "strict": lambda shop, a: group([a, shop.call("b")]).then(shop.call("publish")),
+    "last step": lambda shop, a: group([a, shop.call("b")], failed="skip"),
+    "nested": lambda shop, a: group([group([a], failed="skip")], failed="skip").then(shop.call("publish")),
+    "in a member's chain": lambda shop, a: group([a.then(shop.call("b"))], failed="skip").then(shop.call("publish")),
+}
+
+
+@pytest.mark.parametrize("build", KEYED_GROUPS.values(), ids=KEYED_GROUPS)
+@pytest.mark.parametrize("key", [{"idempotency_key": "a"}, {"id": "0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90"}], ids=str)
+@pytest.mark.parametrize("pause_s", [0, 4], ids=["stopping", "cancelled"])
+def test_cancelled_task_cannot_join_a_group(build, key, pause_s):
     with Shop().running() as shop:
-        start_and_cancel(shop, shop.call("a", idempotency_key="a"))
-        caplog.clear()
-        chord(shop, "idempotency_key").submit()
-        assert [record.name for record in caplog.records] == ["tq.app"]
+        old = start_and_cancel(shop, shop.call("a", **key))
+        shop.advance(pause_s)
+        with pytest.raises(InvalidRequest):
+            build(shop, shop.call("a", **key)).submit()
+        assert [task.id for task in shop.client.list_all()] == [old.id]
+
+
+@pytest.mark.roles(app="operator", reason="calls `retry`")
+def test_durable_task_pauses_until_the_cancelled_member_is_retried():
+    shop = Shop()
+    parent = shop.awaits(lambda: chord(shop, "idempotency_key"))
+    with shop.running():
+        old = start_and_cancel(shop, shop.call("a", idempotency_key="a"))
+        handle = parent.submit()
+        shop.advance(60)
+        assert (handle.status().reason, "publish" in shop.started_s) == ("diverged", False)
+        old.retry()
+        assert handle.result() == "publish"

@@ -77,6 +77,8 @@ class MachineBroker:
             case m.CancelTask():
                 items = apply(c.Cancel(request.ids, request.grace_ms))
                 return m.CancelReply(rid, self.machine.index, items)
+            case m.GetCancellation():
+                return m.CancellationReply(rid, self.machine.index, False)
             case m.RetryTasks() | m.PurgeTasks():
                 return self._retry_or_purge(request)
             case m.BeginJob():

@@ -21,6 +21,8 @@ def answer(request: Any) -> Any:
             return m.WaitReply(request.rid, 1, request.wait_ms > 0, TASK)
         case m.CancelTask():
             return m.CancelReply(request.rid, 1, [[1, "cancelling"]])
+        case m.GetCancellation():
+            return m.CancellationReply(request.rid, 1, False)
         case m.Subscribe():
             return m.SubscribeReply(request.rid, 1, True)
 

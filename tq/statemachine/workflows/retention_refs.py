@@ -7,7 +7,8 @@ A finished item is referenced by:
 - the other groups that list the same members in another order (``mirrors.py``);
 - the task named in its ``kept_for`` option, or in that of a group's first task;
 - a task whose step history refers to it (``durable/references.py``), or did in an earlier run;
-- the parent that caused it to be skipped, because retrying that parent restores it.
+- the parent that caused it to be skipped, because retrying that parent restores it;
+- the parent whose failure it has handled, because retrying that parent copies it (``error_handlers.py``).
 
 References are transitive. When an item expires, its referrers are searched, and it stays if any is unfinished or still
 within its own retention. Only the edges are stored, and nothing is notified when a reference ends. The check is simply
@@ -37,7 +38,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load, retention_ms
-from tq.statemachine.workflows import group, inputs
+from tq.statemachine.workflows import error_handlers, group, inputs
 from tq.statemachine.workflows.dependency_edges import read_skip_cause
 from tq.statemachine.workflows.group_record import Group
 from tq.store import keys
@@ -130,6 +131,8 @@ def _direct_referrers(ctx: ApplyContext, item: Task | Group) -> list[bytes]:
     if item.state is State.SKIPPED and item.reason == Reason.UNMET:
         cause = read_skip_cause(txn, item.id)
         referrers += [] if cause is None else [cause.parent]
+    if isinstance(item, Task) and item.flags & t.HAS_PARENTS:
+        referrers += error_handlers.list_retaining(txn, item.id)
     return referrers
 
 

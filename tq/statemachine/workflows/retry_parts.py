@@ -152,7 +152,7 @@ def restart_part(ctx: ApplyContext, workflow: Workflow, part: Part, delay_ms: in
         return False
     if withdrawals.is_withdrawn(ctx.txn, task):
         return False
-    if part.is_error_handler:  # A handler runs at most once, so only one that never started is restored.
+    if part.is_error_handler:  # A handler that has started has a successor instead (`error_handlers.py`).
         is_restored = not task.fence and dependency_edges.validate_retry(ctx.txn, task, ctx.undo_cache) is None
         if is_restored:
             retry(ctx, task, 0)

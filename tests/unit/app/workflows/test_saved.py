@@ -179,7 +179,7 @@ def test_retry_restores_the_error_handler(is_restored):
         assert rig.calls == ["a", "b", "alert"]
         handle.retry()
         finish(rig)
-        assert rig.calls == ["a", "b", "alert", "b"]
+        assert rig.calls == ["a", "b", "alert", "b", "alert"]
 
 
 def test_retried_task_waits_for_its_order_key():
