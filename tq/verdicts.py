@@ -117,6 +117,8 @@ class Fatal(Verdict):
 
     may_fit_elsewhere = False
     """Whether a worker with another version of the code might be able to run the task. Set by tq."""
+    needs_newer_code = False
+    """Whether the task has a parameter or field that this worker's code lacks. Set by tq."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message)

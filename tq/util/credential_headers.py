@@ -3,6 +3,7 @@
 Applications branch on the text of errors, so prose such as "authorization: declined" must stay as it is. A header is
 masked only if it is quoted as in a dict, or if its name or value could not be prose. Likewise, the lowercase keys
 "authorization" and "cookie" are common in ordinary data. They count only among headers, or with a header's syntax.
+Outside headers, a message such as "This field is required." is not masked under any name.
 """
 
 from __future__ import annotations
@@ -22,9 +23,22 @@ _QUOTED_NAME: Final = rf"""b?\\?['"](?:{_FULL_NAME})\\?['"]"""
 _WORDS: Final = ("authorization", "cookie")
 # A scheme, a cookie or parameter, a JSON Web Token, or a value that is longer than common IDs.
 _HEADER_VALUE: Final = r"(?:bearer|basic|token) |[\w-]+ [\w.~+/:|-]{16}|(?:[\w-]+ )?[\w.+/-]+=|eyJ|[\w.~+/:|-]{40}"
-_DATA_ENTRY: Final = rf"""\\?['"](?-i:{"|".join(_WORDS)})\\?['"]: ?\[?\\?['"](?!{_HEADER_VALUE})"""
+_WORD: Final = r"(?:[A-Za-z][a-z]{0,14}(?:'[a-z]{1,2})?|[A-Z]{2,4}|\d{1,4})"
+# A message about a field. A generated credential has no spaces, apart from the one after its scheme.
+_MESSAGE: Final = rf"(?-i:{_WORD}(?:[,.]? {_WORD}){{1,40}}|[Rr]equired|[Ii]nvalid|[Mm]issing|[Ee]xpired)[.!]?"
+_STATUS: Final = r"(?-i:[a-z]{2,12})"
+_QUOTED_WORD: Final = rf"""\\?['"](?-i:{"|".join(_WORDS)})\\?['"]"""
+_VALUE_START: Final = rf"""\\?['"](?!{_HEADER_VALUE})"""
+_PAIR_START: Final = r"(?:[\[(]|[\])], ?)[\[(]"
+_DATA_ENTRY: Final = "|".join(
+    [
+        rf"{_QUOTED_WORD}: ?\[?{_VALUE_START}",
+        rf"""(?:{_QUOTED_NAME}: ?\[?|{_PAIR_START}{_QUOTED_NAME}, ?){_VALUE_START}{_MESSAGE}\\?['"]""",
+        rf"""{_PAIR_START}{_QUOTED_WORD}, ?{_VALUE_START}{_STATUS}\\?['"]""",
+    ]
+)
 # An entry of a dict or of a list of pairs, possibly inside another quoted string.
-_ENTRY: Final = rf"""((?:{_QUOTED_NAME}: ?\[?|(?:[\[(]|[\])], ?)[\[(]{_QUOTED_NAME}, ?)b?(\\?['"]))(?:(?!\2)\\?.)+"""
+_ENTRY: Final = rf"""((?:{_QUOTED_NAME}: ?\[?|{_PAIR_START}{_QUOTED_NAME}, ?)b?(\\?['"]))(?:(?!\2)\\?.)+"""
 # A word of a sentence, as in "api-key: authentication failed". Generated keys have digits, mix cases or are longer.
 _PROSE_WORD: Final = r"(?-i:[A-Za-z][a-z]{1,17})[.:]*(?![\w.~+/=:|-])"
 _LINES: Final = (
@@ -43,10 +57,15 @@ def is_credential_header(name: object) -> bool:
     return isinstance(name, str) and re.fullmatch(_FULL_NAME, name, re.IGNORECASE) is not None
 
 
-def is_ordinary_data(name: object, value: object) -> bool:
-    """Return whether a dict entry that is not among headers only shares its name with a credential header."""
-    is_word = isinstance(name, str) and name in _WORDS
-    return is_word and isinstance(value, str) and not re.match(_HEADER_VALUE, value, re.IGNORECASE)
+def is_ordinary_data(name: object, value: object, *, is_pair: bool = False) -> bool:
+    """Return whether an entry that is not among headers only shares its name with a credential header.
+
+    HTTP libraries list headers as pairs with lowercase names, so the rule for a pair is stricter than for a dict entry.
+    """
+    if not isinstance(name, str) or not isinstance(value, str) or re.match(_HEADER_VALUE, value, re.IGNORECASE):
+        return False
+    is_word = name in _WORDS and (not is_pair or re.fullmatch(_STATUS, value) is not None)
+    return is_word or re.fullmatch(_MESSAGE, value) is not None
 
 
 def mask_headers(text: str, *, is_headers: bool = False) -> str:

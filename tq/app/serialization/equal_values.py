@@ -22,6 +22,7 @@ from typing import Any, Final
 from tq.app.serialization.json_values import SCALARS
 from tq.app.serialization.layouts import COLLECTIONS
 from tq.app.serialization.library_values import coerce_dict
+from tq.app.serialization.lossy_containers import find_loss
 from tq.app.serialization.nested_values import replace_children
 from tq.app.serialization.pydantic_models import is_model
 from tq.app.serialization.roundtrip import field_names
@@ -130,7 +131,7 @@ def _build_candidates(value: Any) -> Iterator[Any]:
     elif isinstance(value, UserString):
         yield value.data
     elif isinstance(value, Mapping):
-        yield dict(value.items())
+        yield from () if find_loss(value) else [dict(value.items())]
     elif hasattr(cls, "__array__"):  # `numpy_scalars` has the rules for arrays, whose `==` compares each item.
         return
     elif hasattr(cls, "__index__"):

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, Self
 
 from tq.app.serialization.error_text import class_name, format_location, short_repr
 from tq.app.serialization.library_advice import MISSING_VALUE_ADVICE, library_advice
-from tq.app.serialization.lossy_containers import warn_of_lost_keys, warn_of_repeated_keys
+from tq.app.serialization.lossy_containers import find_loss
 from tq.app.serialization.numpy_scalars import from_numpy
 from tq.errors import RemoteError
 
@@ -68,14 +68,10 @@ def find_problem(value: Any, depth: int = 0) -> Problem | None:
     if depth > DEPTH_MAX:
         return Problem("", f"the value is nested deeper than {DEPTH_MAX} levels, or contains itself")
     # Here and below, a subclass is accepted because it comes back as an equal instance of its base class.
-    if isinstance(value, list):
-        if cls is not list:
-            warn_of_lost_keys(value)
-        return _find_problem_in_list(value, depth)
-    if isinstance(value, dict):
-        if cls is not dict:
-            warn_of_repeated_keys(value)
-        return _find_problem_in_dict(value, depth)
+    if isinstance(value, (list, dict)):
+        if cls is not list and cls is not dict and (loss := find_loss(value)):
+            return Problem("", loss)
+        return _find_problem_in_list(value, depth) if isinstance(value, list) else _find_problem_in_dict(value, depth)
     if isinstance(value, (str, int)) and not isinstance(value, enum.Enum):
         return None
     if isinstance(value, float):

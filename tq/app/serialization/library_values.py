@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Set
 from operator import is_
 from typing import Any
 
-from tq.app.serialization.lossy_containers import warn_of_repeated_keys
+from tq.app.serialization.lossy_containers import find_loss
 from tq.app.serialization.numpy_scalars import from_numpy
 from tq.app.serialization.pydantic_models import is_model
 
@@ -37,7 +37,7 @@ def to_standard(value: Any) -> Any:
 def coerce_collection(original: Any, new_items: Iterable[Any]) -> Any:
     """Return a collection like ``original`` with the new items, unless a set would merge some of them."""
     items = list(new_items)
-    if all(map(is_, original, items)):
+    if all(map(is_, original, items)) or find_loss(original):
         return original
     cls = frozenset if isinstance(original, Set) and not isinstance(original, set) else type(original)
     coerced = getattr(cls, "_make", cls)(items)  # A named tuple is built with `_make`.
@@ -45,12 +45,11 @@ def coerce_collection(original: Any, new_items: Iterable[Any]) -> Any:
 
 
 def coerce_dict(original: Mapping[Any, Any], new_keys: Iterable[Any], new_values: Iterable[Any]) -> Any:
-    """Return a dict with the new keys and values, unless some of the keys have become equal."""
+    """Return a dict with the new keys and values, unless it would lose some of the entries."""
     coerced = dict(zip(new_keys, new_values, strict=True))
     is_unchanged = all(map(is_, original, coerced)) and all(map(is_, original.values(), coerced.values()))
-    if is_unchanged or len(coerced) != len(original):
+    if is_unchanged or len(coerced) != len(original) or find_loss(original):
         return original
-    warn_of_repeated_keys(original)
     return coerced
 
 

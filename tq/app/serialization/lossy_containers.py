@@ -1,57 +1,54 @@
-"""Warns about the containers of form data, headers and rows that hold more than their JSON form."""
+"""Detects the containers of form data, headers and rows that hold more than their JSON form."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any, Final
 
-from tq.util.warn_once import SUBJECTS_MAX, OnceLogger
+from tq.app.serialization.json_options import FORCED_OPTIONS
 
+CLASSES_MAX: Final = 1_000
 _GETTERS: Final = ("getlist", "getall", "get_list", "get_all")
 """The names that web frameworks give the method that returns all values of a key."""
-_REPORTED: Final = OnceLogger()
-_SETTLED: Final[set[type]] = set()
-"""The classes whose method is not called again, because tq has warned or the method has another purpose."""
+_UNRELATED: Final[set[type]] = set()
+"""The classes in which that method has another purpose, so that it is not called again."""
 
 
-def warn_of_repeated_keys(mapping: Mapping[Any, Any]) -> None:
-    """Warn if a mapping has several values for one key, because a JSON object holds only one."""
-    getter = next((name for name in _GETTERS if hasattr(mapping.__class__, name)), None)
-    if getter is None or mapping.__class__ in _SETTLED or len(_SETTLED) >= SUBJECTS_MAX:
-        return
-    has_several = _has_several(mapping, getter)
-    if has_several is not False:
-        _SETTLED.add(mapping.__class__)
-    if has_several:
-        _REPORTED.warn(
-            mapping.__class__,
-            "A %s has several values for one key, but the receiver gets a single value for each key. To keep them all, "
-            "send `{key: data.%s(key) for key in data}` instead.",
-            mapping.__class__.__name__,
-            getter,
-        )
+def find_loss(container: Any) -> str | None:
+    """Return why the receiver of a list or mapping would miss some of its data, or None.
 
-
-def warn_of_lost_keys(items: list[Any]) -> None:
-    """Warn if a list can also be read by key, as some database rows can."""
-    if hasattr(items.__class__, "keys"):
-        _REPORTED.warn(
-            items.__class__,
-            "A %s is sent as a list, so the receiver cannot read it by key. To keep its keys, send `dict(row)`. To "
-            "send only its values, send `list(row)`.",
-            items.__class__.__name__,
-        )
-
-
-def _has_several(mapping: Mapping[Any, Any], getter: str) -> bool | None:
-    """Return whether a key has several values, or None if the method ``getter`` has another purpose in this class."""
-    try:
-        for key in mapping:
-            values, single = getattr(mapping, getter)(key), mapping[key]
-            if not isinstance(values, (list, tuple)) or (values and single not in (values[0], values[-1])):
-                return None
-            if len(values) > 1:
-                return True
-    except Exception:  # noqa: BLE001 - a check that only warns must not reject a value
+    A value that is only hashed, such as a step's argument, reaches its function as it is.
+    """
+    cls = container.__class__
+    if cls is dict or cls is list or FORCED_OPTIONS.get() is not None:
         return None
-    return False
+    if isinstance(container, list) and hasattr(cls, "keys"):
+        return (
+            f"a {cls.__name__} would arrive as a list, without its keys. To keep them, send `dict(row)`. To send only "
+            "its values, send `list(row)`"
+        )
+    getter = next((name for name in _GETTERS if hasattr(cls, name)), None)
+    if getter is None or not isinstance(container, Mapping) or (key := _find_repeated_key(container, getter)) is None:
+        return None
+    return (
+        f"the {cls.__name__} has several values for the key {key!r}, but only one would arrive. To keep them all, send "
+        f"`{{key: data.{getter}(key) for key in data}}`"
+    )
+
+
+def _find_repeated_key(mapping: Mapping[Any, Any], getter: str) -> Any:
+    if mapping.__class__ in _UNRELATED:
+        return None
+    for key in mapping:
+        try:
+            values = getattr(mapping, getter)(key)
+        except Exception:  # noqa: BLE001 - the method belongs to an unknown class
+            values = None
+        if not isinstance(values, (list, tuple)):
+            if len(_UNRELATED) < CLASSES_MAX:
+                _UNRELATED.add(mapping.__class__)
+            return None
+        # Some header classes join the values of a key, which loses nothing.
+        if len(values) > 1 and mapping[key] in (values[0], values[-1]):
+            return key
+    return None

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from tq.app.definition import BadArguments, needs_newer_code
 from tq.app.serialization.codecs import Hints
 from tq.app.serialization.list_types import AsyncRestartableIterable, RestartableIterable, stream_type
 from tq.app.workflows.nodes import ResultParameter
@@ -86,10 +87,15 @@ class ParentResults:
 
     def _convert_item(self, member: MemberResult, parameter: ResultParameter) -> Any:
         """Convert the result of one group member to ``T``, for a parameter that is declared as ``Iterable[T]``."""
-        with _errors_for_argument(parameter.name):
-            # A *shape* describes a way to build the declared type from a list. Its first item type is `T`.
-            iterable_shape = self._converter.list_shapes(self._hints[parameter.name])[0]
-            return self._converter.convert_member(member, iterable_shape.item_types[0])
+        try:
+            with _errors_for_argument(parameter.name):
+                # A *shape* describes a way to build the declared type from a list. Its first item type is `T`.
+                iterable_shape = self._converter.list_shapes(self._hints[parameter.name])[0]
+                return self._converter.convert_member(member, iterable_shape.item_types[0])
+        except InvalidRequest as error:
+            if needs_newer_code(error):
+                raise BadArguments(error) from error
+            raise
 
     def _find_iterable_parameter(self, inputs: Inputs) -> ResultParameter | None:
         """Return the parameter that receives a group's results page by page. The group must be the only input."""

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from tq.app.serialization.custom_codecs import ResultDecoder
+from tq.app.serialization.dropped_fields import passing_on
 from tq.app.serialization.list_types import ListShape, find_list_shapes, is_untyped
 from tq.app.serialization.typed_json import unwrap_hint
 from tq.app.serialization.unions import is_union, union_members
@@ -103,7 +104,8 @@ class ResultConverter:
         if not parent.result and not parent.content_type:
             return None
         try:
-            return self.decoder.decode(parent.result, parent.content_type, hint)
+            with passing_on():
+                return self.decoder.decode(parent.result, parent.content_type, hint)
         except InvalidRequest as error:
             raise InvalidRequest(f"{prefix}, which cannot be deserialized: {error.message}") from error
 

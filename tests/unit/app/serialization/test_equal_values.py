@@ -4,7 +4,6 @@ import dataclasses
 import json
 import pathlib
 from collections import UserDict, UserList, UserString
-from collections.abc import Mapping
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from fractions import Fraction
@@ -15,9 +14,7 @@ from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import pytest
-from django.utils.datastructures import MultiValueDict
 from pydantic import BaseModel, Field
-from starlette.datastructures import QueryParams
 
 from tests.support.json_forms import json_codec
 from tq import App, InvalidRequest, JsonCodec, Retry, TaskFailed, sleep, step
@@ -224,23 +221,3 @@ def test_key_of_an_accepted_model_ignores_the_equal_value():
     fingerprinter = Fingerprinter()
     fingerprinter.add_call(call)
     assert fingerprinter.finish(b"".join).encoded == task_key(call.definition.name, codec.encode(*call.bind())[1])
-
-
-@pytest.mark.parametrize("hint", [Any, dict[str, Any], Mapping[str, str], TypedDict("Form", {"topic": str})])
-@pytest.mark.parametrize("topics", [["a"], ["a", "b"]])
-def test_repeated_key_is_reported_once(hint, topics, caplog):
-    form = type("Submitted", (MultiValueDict,), {})({"topic": topics})
-    for _ in range(2):
-        assert json.loads(encode_coercing(JsonCodec(), form, hint)[1]) == {"topic": topics[-1]}
-    assert ["Submitted" in message for message in caplog.messages] == [True] * (len(topics) - 1)
-
-
-def test_repeated_key_of_a_mapping_that_is_no_dict_is_reported(caplog):
-    encode_coercing(JsonCodec(), type("Query", (QueryParams,), {})("tag=a&tag=b"), Mapping[str, str])
-    assert ["Query" in message for message in caplog.messages] == [True]
-
-
-def test_row_that_loses_its_keys_is_reported(caplog):
-    row = type("KeyedRow", (list,), {"keys": lambda _self: ["id"]})([1])
-    assert JsonCodec().encode(row, Any)[1] == b"[1]"
-    assert ["KeyedRow" in message for message in caplog.messages] == [True]

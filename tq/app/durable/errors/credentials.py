@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from operator import is_
 from typing import Any
 
@@ -29,19 +30,24 @@ def mask_value(value: Any, name: object = None) -> Any:
         is_headers = may_be_headers(value, name)
         masked = {key: _mask_entry(key, item, is_headers=is_headers) for key, item in entries.items()}
         return value if all(map(is_, entries.values(), masked.values())) else masked
-    return replace_children(value, _mask_item)
+    return replace_children(value, partial(_mask_item, is_headers=_names_headers(name)))
 
 
 def may_be_headers(value: Any, name: object = None) -> bool:
     """Return whether a mapping's name or special class suggests that its entries are headers."""
-    is_named = isinstance(name, str) and name.lower().endswith("headers")
-    return isinstance(value, Mapping) and (is_named or not isinstance(value, dict))
+    return isinstance(value, Mapping) and (_names_headers(name) or not isinstance(value, dict))
 
 
-def _mask_item(item: Any) -> Any:
-    if type(item) in (list, tuple) and len(item) == 2 and is_credential_header(item[0]):
-        return coerce_collection(item, (item[0], _mask_entry(*item, is_headers=True)))
-    return mask_value(item)
+def _names_headers(name: object) -> bool:
+    return isinstance(name, str) and name.lower().endswith("headers")
+
+
+def _mask_item(item: Any, *, is_headers: bool) -> Any:
+    if type(item) not in (list, tuple) or len(item) != 2 or not is_credential_header(item[0]):
+        return mask_value(item)
+    if not is_headers and is_ordinary_data(*item, is_pair=True):
+        return item
+    return coerce_collection(item, (item[0], _mask_entry(*item, is_headers=True)))
 
 
 def _mask_entry(name: Any, value: Any, *, is_headers: bool) -> Any:
