@@ -44,6 +44,20 @@ class WorkflowBatch(NamedTuple):
     owner: list[Any] | None
 
 
+class PlanRequest(NamedTuple):
+    """Asks the broker to store a request as part of a plan (``tq/statemachine/workflows/plans.py``).
+
+    Attributes:
+        plan: A new ID for each upload.
+        number: How many of the plan's requests the broker has accepted.
+        exports: The positions of the tasks and groups to which later requests refer.
+    """
+
+    plan: bytes
+    number: int
+    exports: list[int]
+
+
 class RetryCursor(NamedTuple):
     """The progress of a workflow's retry, which examines the parts from the last one and then restarts them in order.
 

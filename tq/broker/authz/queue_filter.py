@@ -27,7 +27,7 @@ from tq.statemachine.schedules.schedule_spec import NO_ID
 from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.views import queries
-from tq.statemachine.workflows import delegation, records
+from tq.statemachine.workflows import delegation, plans, records
 from tq.store.txn import ReadTxn
 
 Items = list[Any]
@@ -236,7 +236,9 @@ def _redact_outcome(txn: ReadTxn, requester: Requester, item: Sequence[Any]) -> 
     id, fence, outcome, body = item
     if outcome == FOLLOW:
         target_id = FollowBody(*body).delegate_id
-        if not is_task_visible(txn, requester, target_id):
+        plan = plans.read(txn, target_id)
+        is_visible_plan = plan is not None and not requester.principal.queues.find_hidden(plan.task_counts)
+        if not is_visible_plan and not is_task_visible(txn, requester, target_id):
             error_type, message = delegation.missing_target_error(target_id)
             return [
                 id,

@@ -93,8 +93,13 @@ def find_orphans(
     return errors
 
 
-def make_submit_filter(txn: ReadTxn, requester: Requester, specs: Sequence[bytes]) -> Callable[[Items], Items]:
-    """Return a function that removes hidden tasks and groups from the items of the response to a submission."""
+def make_submit_filter(
+    txn: ReadTxn, requester: Requester, specs: Sequence[bytes], planned_ids: Collection[bytes] = ()
+) -> Callable[[Items], Items]:
+    """Return a function that removes hidden tasks and groups from the items of the response to a submission.
+
+    ``planned_ids`` are those of a plan's request, to which its duplicates can refer although they do not exist yet.
+    """
 
     @cache
     def content_hashes() -> frozenset[bytes]:
@@ -112,7 +117,11 @@ def make_submit_filter(txn: ReadTxn, requester: Requester, specs: Sequence[bytes
             # The item was rejected. An error that mentions a purge would reveal that the ID was in use, perhaps in a
             # hidden queue.
             is_hidden = error is not None and _is_conflict_with_purged(from_wire(error))
-        elif outcome == SubmitOutcome.CREATED or is_task_visible(txn, requester, id):
+        elif (
+            outcome == SubmitOutcome.CREATED
+            or is_task_visible(txn, requester, id)
+            or (id in planned_ids and queries.queues_of(txn, id) is None and tombstones.find(txn, id) is None)
+        ):
             is_hidden = False
         elif (tombstone := tombstones.find(txn, id)) is not None and tombstone.queues is not None:
             is_hidden = not is_tombstone_visible(txn, requester, id)

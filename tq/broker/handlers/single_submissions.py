@@ -106,6 +106,7 @@ class SingleSubmissions:
             and len(message.specs[0]) <= SPEC_BYTES_MAX
             and not (message.atomic or message.groups or message.parent)
             and message.workflow is None
+            and message.plan is None
             and isinstance(requester, Connection)
             and not requester.is_worker
         ):

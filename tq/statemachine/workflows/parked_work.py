@@ -1,4 +1,4 @@
-"""Takes the work item of a retry out of the work queue while it waits for a delay, a stopping task or an order key."""
+"""Takes the work item of a retry or plan out of the work queue while it waits, for example for a stopping task."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from tq.statemachine.commands import Timer
 from tq.statemachine.workflows import group
 from tq.store import keys
 from tq.store.tables import Table
+from tq.store.txn import ReadTxn
 
 STOPPING_POLL_MS: Final = 250
 
@@ -26,6 +27,18 @@ def poll(ctx: ApplyContext, id: bytes, work: list[Any], wait_ms: int = STOPPING_
     due_ms = ctx.time_ms + wait_ms
     ctx.txn.put(Table.TIMERS, keys.timer(Timer.PARKED_WORK, due_ms, id), b"")
     return park(ctx, id, work, due_ms)
+
+
+def is_parked(txn: ReadTxn, id: bytes) -> bool:
+    return txn.get(Table.KEYS, keys.parked_work(id)) is not None
+
+
+def cancel(ctx: ApplyContext, id: bytes) -> None:
+    """Delete a parked work item and its timer, which would cost a log entry."""
+    if (raw := ctx.txn.get(Table.KEYS, keys.parked_work(id))) is not None:
+        due_ms, _work = cbor.loads(raw)
+        ctx.txn.delete(Table.KEYS, keys.parked_work(id))
+        ctx.txn.delete(Table.TIMERS, keys.timer(Timer.PARKED_WORK, due_ms, id))
 
 
 def wake(ctx: ApplyContext, id: bytes) -> None:

@@ -9,14 +9,14 @@ A row, which lasts as long as the workflow's record, has CBOR ``[[position, exis
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import Any
+from typing import Any, Protocol
 
 from tq import limits
 from tq.errors import TqError
 from tq.model import cbor
 from tq.model.enums import State, SubmitOutcome
 from tq.model.positions import SUBMIT_ITEM_ID, SUBMIT_ITEM_OUTCOME
-from tq.model.task_spec import parse_each
+from tq.model.task_spec import parse, parse_each
 from tq.statemachine.commands import SubmitParts
 from tq.statemachine.workflows.dependency_edges import read_state
 from tq.store import keys
@@ -56,6 +56,20 @@ def list_submitted_ids(command: SubmitParts) -> list[bytes]:
     """Return the IDs of a request's tasks, followed by those of its groups. An invalid task has an empty ID."""
     task_ids = [b"" if isinstance(spec, TqError) else spec.id for spec in parse_each(command.specs)]
     return [*task_ids, *(id for id, *_ in command.groups)]
+
+
+class _Request(Protocol):
+    @property
+    def specs(self) -> list[bytes]: ...
+
+    @property
+    def groups(self) -> list[Any]: ...
+
+
+def submitted_id(request: _Request, position: int) -> bytes:
+    """Return the ID of one item of an accepted request. Positions count its tasks, then its groups."""
+    task_count = len(request.specs)
+    return parse(request.specs[position]).id if position < task_count else request.groups[position - task_count][0]
 
 
 def _key(workflow_id: bytes, ids: list[bytes]) -> bytes:

@@ -32,6 +32,7 @@ from tq.statemachine.workflows import (
     group_parts,
     inputs,
     parked_work,
+    plan_creation,
     records,
 )
 from tq.statemachine.workflows.group_parts import RetryFunction
@@ -205,7 +206,9 @@ def continue_for_owner(ctx: ApplyContext, work: list[Any], retry: RetryFunction)
             parked_work.poll(ctx, id, rest)
         return progress.cost
     delegated = inputs.read_delegate(ctx.txn, id)
-    assert delegated is not None
+    if delegated is None:
+        plan_creation.continue_for_owner(ctx, load(ctx, id) or task)
+        return progress.cost
     delegate_id, _parameter = delegated
     if workflow is None or delegate_id != workflow.last_step:  # Debouncing has replaced the last step.
         delegation.retry_delegate(ctx, delegate_id, delay_ms, retry)

@@ -85,6 +85,7 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     ],
     m.ExplainTask: [(SKIPPED,), (HIDDEN,), (THEIR_GROUP,), (VISIBLE,), (AFTER,)],
     m.GroupMembers: [(THEIR_GROUP,), (MY_GROUP,)],
+    m.GetPlan: [(NOWHERE,)],
     m.GetWorkflow: [(HIDDEN,), (THEIR_GROUP,), (THEIR_GROUP, True), (VISIBLE,), (NOWHERE,)],
     m.GetCancellation: [([HIDDEN, THEIR_GROUP, NOWHERE],), (None,)],
     m.CancelWorkflow: [(HIDDEN, 0), (THEIR_GROUP, 0), (NOWHERE, 0)],
