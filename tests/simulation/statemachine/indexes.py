@@ -23,7 +23,7 @@ from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.record_blocks import BLOCK_BYTES_MAX
 from tq.statemachine.tasks.tombstones import BLOCKS_BY_TAG, queues_of
-from tq.statemachine.workflows import group, group_record, inputs
+from tq.statemachine.workflows import group, group_record, inputs, plans
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -237,6 +237,7 @@ def _check_counts(txn: ReadTxn, tasks: dict[bytes, t.Task]) -> None:
         if task.state in FINAL_STATES and task.state is not State.DEAD and not task.flags & t.OWN_RETENTION:
             expected[keys.COUNT_FINISHED] += 1
     expected[keys.COUNT_GROUPS] = sum(key[:1] == b"g" for key, _ in read_table(txn, Table.KEYS))
+    expected[keys.COUNT_PLAN_BYTES] = sum(plan.size for plan in plans.read_all(txn) if not plan.is_committed)
     expected[keys.COUNT_FINISHED_BYTES] = _check_size_limit(txn)
     expected = +expected
     stored = {key: keys.unpack_u64(value) for key, value in read_table(txn, Table.COUNTS)}

@@ -12,13 +12,9 @@ DELIVERY_S = 0.05
 def precedes_the_cancellation(history: History, call: Call) -> bool:
     """A cancellation cannot recall an assignment that is on its way to the worker.
 
-    It is also not applied to the children of an awaiting task while that task is ``cancelling``. A parent that
-    has completed is not cancelled, so a part that it submitted twice can outlast it.
+    It is also not applied to the children of an awaiting task while that task is ``cancelling``.
     """
     assert history.cancelled_s is not None
-    has_completed = any(parent.name in history.completed_at_cancellation for parent in history.parents_of(call))
-    if has_completed and may_be_submitted_twice(history, call):
-        return True
     waiters = {parent.name for parent in history.parents_of(call) if parent.way == "awaits"}
     return history.now() <= history.cancelled_s + DELIVERY_S or not waiters.isdisjoint(history.list_stopping())
 
@@ -76,24 +72,6 @@ def may_find_cancelled_task(call: Call) -> bool:
 def may_have_lost_its_outcome(history: History, call: Call) -> bool:
     """Tasks run at least once, so a run that met a crash or a cancellation may be repeated."""
     return all(run.is_disturbed for run in history.runs if run.call == call and run.has_succeeded)
-
-
-def may_be_submitted_twice(history: History, call: Call) -> bool:
-    """A plain task's interrupted submission may repeat parts. The earlier copies continue, or they are cancelled.
-
-    Edition 2027 resumes the submission instead, unless a part has failed or was cancelled.
-    """
-    for parent in history.parents_of(call):
-        if parent.way == "returns" and parent.name in history.interrupted:
-            has_failed = any(part.name in history.ever_failed for part in calls_in(parent.body))
-            if history.was_ever_cancelled or has_failed:
-                return True
-    return False
-
-
-def may_fail_on_its_keys(history: History, parent: Call) -> bool:
-    """If such a repeated part has a key, the earlier copy holds that key, and the parent may fail instead."""
-    return any(part.is_deduplicated and may_be_submitted_twice(history, part) for part in calls_in(parent.body))
 
 
 def was_tolerated(history: History, call: Call, completed_parents: set[str]) -> bool:

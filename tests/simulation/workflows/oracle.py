@@ -41,7 +41,7 @@ class Oracle:
             self.report("early part", f"{name} started {call.not_before_s - history.now():.1f} s before its time")
         if exceptions.is_needed_by_another_caller(history, call):
             return
-        if name in history.withdrawn and not exceptions.may_be_submitted_twice(history, call):
+        if name in history.withdrawn:
             self.report("withdrawn part", f"{name} started again after it was cancelled by its own ID")
         role = "handler" if name in history.handlers else "part"
         expected = self._expected_arguments(call)
@@ -51,7 +51,7 @@ class Oracle:
             delay_s = history.now() - history.cancelled_s
             self.report(f"late {role}", f"{name} started {delay_s:.1f} s after the cancellation")
         elif not expected:
-            if role == "part" or not (name in self._due_handlers or exceptions.may_be_submitted_twice(history, call)):
+            if role == "part" or name not in self._due_handlers:
                 self.report(f"unexpected {role}", f"{name} started, although the earlier steps do not lead to it")
         elif format_value(argument) not in expected:
             self.report("wrong argument", f"{name} received {format_value(argument)} instead of {_either(expected)}")
@@ -72,7 +72,7 @@ class Oracle:
     def check_end(self, state: str, result: str | Outcome, error: str = "") -> None:
         """Check the workflow's state and result when every task has finished."""
         history = self._history
-        evaluations = history.evaluations(self._parents_with_held_keys())
+        evaluations = history.evaluations()
         results = {evaluation.result for evaluation in evaluations}
         due = set.intersection(*(set(evaluation.reached) for evaluation in evaluations))
         missing = due - history.succeeded - history.failed
@@ -90,7 +90,6 @@ class Oracle:
     def expect_resumption(self, completed_parents: set[str]) -> None:
         """Expect an undisturbed run from now on, because the workflow is being retried."""
         history = self._history
-        history.failed = history.failed | self._parents_with_held_keys()
         due_handlers = self._list_reached_handlers()
         self._due_handlers |= due_handlers
         # A handler that a cancellation has interrupted is resumed, even if another cancellation had caused it.
@@ -119,17 +118,8 @@ class Oracle:
 
     def _expected_arguments(self, call: Call) -> set[str]:
         """Return the arguments with which a call may start now. The set is empty if the call must not start."""
-        history = self._history
-        # A retry does not repair the earlier copy of a part that was submitted twice.
-        failed_copies = {
-            name for name in history.ever_failed if exceptions.may_be_submitted_twice(history, history.calls[name])
-        }
-        evaluations = history.evaluations(failed_copies | self._parents_with_held_keys())
+        evaluations = self._history.evaluations()
         return {evaluation.reached[call.name] for evaluation in evaluations if call.name in evaluation.reached}
-
-    def _parents_with_held_keys(self) -> set[str]:
-        history = self._history
-        return {name for name, call in history.calls.items() if exceptions.may_fail_on_its_keys(history, call)}
 
     def _is_repeat(self, call: Call) -> bool:
         history = self._history
@@ -140,7 +130,6 @@ class Oracle:
             call.body is None  # A parent's function may run again, provided that its parts do not.
             and call.name in history.succeeded
             and not exceptions.may_have_lost_its_outcome(history, call)
-            and not exceptions.may_be_submitted_twice(history, call)
         )
 
     def _name_omission(self, missing: set[str], result: str | Outcome) -> str:

@@ -57,6 +57,7 @@ class Submitter:
             customer.answer: 5,
             customer.cancel: 1,
             customer.submit_documents: 2,
+            customer.start_campaign: 1,
         }
 
     def run_once(self) -> None:

@@ -1,4 +1,4 @@
-"""The client side of orders.py and documents.py: submits tasks, completes their promises, and cancels a few."""
+"""The client side of orders, documents and campaigns: submits tasks, completes promises, and cancels a few."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import random
 import uuid
 from collections import deque
 
-from tests.tools.torture import documents, orders, work
+from tests.tools.torture import campaigns, documents, orders, work
 from tests.tools.torture.answers import Answers
 from tests.tools.torture.ledger import FRAIL, PLANS
 from tq import Client, Retry
@@ -57,6 +57,10 @@ class Customer:
             return
         if self._has_hook and not self._is_full:
             documents.submit_documents(self._rng)
+
+    def start_campaign(self) -> None:
+        if not self._is_full:
+            campaigns.submit(self._rng)
 
     def answer(self) -> None:
         """Complete some of the open promises."""

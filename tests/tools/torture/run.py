@@ -15,6 +15,7 @@ the rules:
     tq/sim/checkers/history.py  requests and responses
     ledger.py                   the effects of durable tasks, which they record in an external ledger
     document_checks.py          named limits, batches, hooks and stored values
+    campaign_checks.py          returned workflows that take several requests
     hangs.py                    timeouts of calls
     final_state.py              the nodes' final states
 
@@ -39,7 +40,7 @@ from pathlib import Path
 
 import attrs
 
-from tests.tools.torture import chaos, document_checks, hangs, ledger
+from tests.tools.torture import campaign_checks, chaos, document_checks, hangs, ledger
 from tests.tools.torture.answers import Answers
 from tests.tools.torture.chaos import Fault
 from tests.tools.torture.ends import read_ends, read_orders
@@ -250,7 +251,7 @@ class _Round:
         documents = document_checks.read_ends(client, lines)
         self._report.documents.update(end.state for end in documents.values())
         self.orders = [*ledger.check(lines, ends), *document_checks.check(lines, documents)]
-        self.orders += document_checks.check_slots(client)
+        self.orders += [*document_checks.check_slots(client), *campaign_checks.check(client, lines)]
 
     def _begin(self, client: Client, workers: dict[str, Process], clients: dict[str, Process]) -> None:
         """Start all processes and wait until each is active."""
@@ -276,7 +277,7 @@ class _Round:
         for number in range(2):
             started.append(self._worker("handlers", f"{self._name}-worker-{number}", number, QUEUES, 8))
             # Orders get separate workers, because each child process imports everything that its worker serves.
-            started.append(self._worker("documents", f"{self._name}-seller-{number}", number, [ORDERS, PARTS], 4))
+            started.append(self._worker("campaigns", f"{self._name}-seller-{number}", number, [ORDERS, PARTS], 4))
             started.append(self._python("worker", f"{self._name}-rough-{number}", number))
         return started
 

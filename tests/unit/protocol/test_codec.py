@@ -289,11 +289,11 @@ def test_unknown_request_gets_error_reply() -> None:
 
 
 def test_fields_of_later_version_are_rejected_by_name() -> None:
-    with pytest.raises(Unsupported, match="SUBMIT_TASK has 8 fields") as caught:
-        decode(SUBMIT.TYPE, cbor.dumps([9, [b""], False, None, None, None, None, "new"]))
+    with pytest.raises(Unsupported, match="SUBMIT_TASK has 9 fields") as caught:
+        decode(SUBMIT.TYPE, cbor.dumps([9, [b""], False, None, None, None, None, None, "new"]))
     assert caught.value.detail["rid"] == 9
     with pytest.raises(ProtocolError):
-        decode(SUBMIT.TYPE, cbor.dumps([None, [b""], False, None, None, None, None, "new"]))
+        decode(SUBMIT.TYPE, cbor.dumps([None, [b""], False, None, None, None, None, None, "new"]))
     with pytest.raises(ProtocolError):
         decode(m.SubmitReply.TYPE, cbor.dumps([9, 1, [], None, "new"]))
 

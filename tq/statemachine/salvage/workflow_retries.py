@@ -6,7 +6,7 @@ from tq.model import cbor
 from tq.statemachine.commands import Timer
 from tq.statemachine.salvage.rows import Losses, add_if_missing, read_suffixes, read_tasks
 from tq.statemachine.table_scan import scan
-from tq.statemachine.workflows import delegation, group, inputs
+from tq.statemachine.workflows import delegation, group, inputs, plans
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import Txn
@@ -20,7 +20,9 @@ def rebuild(txn: Txn, losses: Losses) -> None:
     for task in read_tasks(txn):
         if delegation.is_restarting(txn, task):
             has_work = task.id in queued or task.id in parked
-            if not has_work or inputs.read_delegate(txn, task.id) is None:
+            if inputs.read_delegate(txn, task.id) is None:
+                has_work = plans.read_committed(txn, task) is not None  # ``salvage/plans.py`` has ensured the rest.
+            if not has_work:
                 losses.incomplete[task.id] = "dependencies"
     for id, due_ms in parked.items():
         if due_ms:  # Any other item waits for an order key.

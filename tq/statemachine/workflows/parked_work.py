@@ -10,7 +10,7 @@ from tq.statemachine.commands import Timer
 from tq.statemachine.workflows import group
 from tq.store import keys
 from tq.store.tables import Table
-from tq.store.txn import ReadTxn
+from tq.store.txn import ReadTxn, Txn
 
 STOPPING_POLL_MS: Final = 250
 
@@ -18,8 +18,12 @@ STOPPING_POLL_MS: Final = 250
 def park(ctx: ApplyContext, id: bytes, work: list[Any], due_ms: int = 0) -> bool:
     """Keep the work item of a task or group until ``wake`` is called. Return whether it has replaced another item."""
     has_replaced = ctx.txn.delete(Table.KEYS, keys.parked_work(id))
-    ctx.txn.put(Table.KEYS, keys.parked_work(id), cbor.dumps([due_ms, work]))
+    write(ctx.txn, id, work, due_ms)
     return has_replaced
+
+
+def write(txn: Txn, id: bytes, work: list[Any], due_ms: int) -> None:
+    txn.put(Table.KEYS, keys.parked_work(id), cbor.dumps([due_ms, work]))
 
 
 def poll(ctx: ApplyContext, id: bytes, work: list[Any], wait_ms: int = STOPPING_POLL_MS) -> bool:

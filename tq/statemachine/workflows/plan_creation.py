@@ -123,7 +123,7 @@ def run_slice(ctx: ApplyContext, work: list[Any]) -> int:
     """Do whatever a plan needs next, and return the cost. A plan can have outdated or repeated work items."""
     _action, id, position, *_ = work
     plan = plans.read(ctx.txn, id)
-    if plan is None or (plan.is_committed and plan.owner and not position and not plan.is_creating):
+    if plan is None or (plan.owner and plan.is_committed and plan.created == plan.stored and not position):
         return max(1, plans.delete_rows(ctx, id))
     if plan.is_committed and plan.owner:
         task = load(ctx, plan.owner[0])
@@ -165,7 +165,7 @@ def _advance_submitted(ctx: ApplyContext, plan: Plan) -> int:
 
 
 def _advance_returned(ctx: ApplyContext, task: Task, plan: Plan, work: list[Any]) -> int:
-    cost, error = 1, None
+    cost, error = 1, plan.error and from_wire(stored_text.load_error(plan.error))
     if plan.is_creating:
         # A request can be large, so it is not read again while its queue is full.
         request = (
@@ -193,9 +193,9 @@ def _advance_returned(ctx: ApplyContext, task: Task, plan: Plan, work: list[Any]
     else:
         plans.delete_rows(ctx, plan.id)
         workflow = records.read(ctx.txn, plan.workflow)
-        assert workflow is not None
-        if (problem := delegation.validate(ctx, task, workflow.last_step)) is None:
-            delegation.attach(ctx, task, workflow.last_step, plan.parameter)
+        last_step = plan.workflow if workflow is None else workflow.last_step
+        if (problem := delegation.validate(ctx, task, last_step)) is None:
+            delegation.attach(ctx, task, last_step, plan.parameter)
         else:
             _fail(ctx, task, plan, problem)
     return cost

@@ -16,11 +16,10 @@ from tq.model import cbor
 from tq.model.positions import SUBMIT_ITEM_ERROR, SUBMIT_ITEM_ID
 from tq.model.workflow_parts import PlanRequest, WorkflowBatch
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import PlanStore, SubmitGroups
+from tq.statemachine.commands import PlanStore, SubmitGroups, SubmitParts
 from tq.statemachine.tasks import submit
-from tq.statemachine.workflows import parked_work, plan_creation, plans, submit_parts
+from tq.statemachine.workflows import parked_work, plan_creation, plans, repeated_requests, submit_parts
 from tq.statemachine.workflows.plans import Plan, StoredRequest
-from tq.statemachine.workflows.repeated_requests import submitted_id
 from tq.store import keys
 from tq.store.tables import Table
 
@@ -56,7 +55,7 @@ def store_request(ctx: ApplyContext, command: PlanStore) -> object:
     ctx.counts.add(keys.COUNT_PLAN_BYTES, len(raw))
     plan = plan._replace(stored=number + 1, has_last_request=batch.is_last, progress_ms=ctx.time_ms)
     for position in exports:
-        item_id = submitted_id(command, position)
+        item_id = repeated_requests.submitted_id(command, position)
         actual_id = outcomes[position][SUBMIT_ITEM_ID] if outcomes[position] else item_id
         txn.put(Table.KEYS, keys.plan_export(id, item_id), actual_id)
         plan = plan._replace(has_aliases=plan.has_aliases or actual_id != item_id)
@@ -73,6 +72,8 @@ def _preview(ctx: ApplyContext, plan: Plan, command: PlanStore) -> tuple[list[An
         return plan.stored > 0 and plans.resolve(ctx.txn, plan.id, id) is not None
 
     specs, groups = plan_creation.resolve_aliases(ctx, plan, command.specs, command.groups)
+    if (items := repeated_requests.find_items(ctx.txn, plan.workflow, SubmitParts(specs, groups=groups))) is not None:
+        return items[: len(specs)], items[len(specs) :], {}
     # A group that an earlier request creates is validated as a new one, under a name that matches no other group.
     groups = [
         [id, plan.id.hex() if name is None and is_planned(id) and not _is_group(ctx, id) else name, *rest]

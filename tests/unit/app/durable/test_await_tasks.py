@@ -750,14 +750,15 @@ async def submits_a_large_group() -> int:
     return (await handle.aprogress()).total
 
 
-def test_replay_submits_the_rest_of_a_large_workflow(broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The replay's tasks have different headers."""
+def test_replay_submits_a_large_workflow_once_its_queue_has_room(
+    broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(submit, "BATCH_BYTES_MAX", 50)
     broker.client.set_queue("small", max_length=5)
     broker.client.pause("small")
     handle = submits_a_large_group.options(retry=Retry(backoff_base=10)).submit()
     broker.advance(5)
-    assert len(broker.client.list(queue="small").tasks) == 4
+    assert len(broker.client.list(queue="small").tasks) == 0
     broker.client.set_queue("small", max_length=10)
     assert handle.result(timeout=50) == 10
 

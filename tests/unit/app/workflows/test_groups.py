@@ -335,7 +335,7 @@ def test_results_are_streamed_page_by_page(broker: MemoryBroker) -> None:
 
 
 @pytest.mark.slow
-def test_partial_submission_is_cancelled_on_rejection() -> None:
+def test_rejected_submission_creates_nothing() -> None:
     """After an error, the caller submits the whole group again."""
     with memory_broker() as broker, app.use(broker.client):
         broker.client.set_queue("default", max_length=1_500)
@@ -344,8 +344,7 @@ def test_partial_submission_is_cancelled_on_rejection() -> None:
             with pytest.raises(QueueFull):
                 flow.submit()
             broker.advance(1)
-            assert broker.client.dry_run("cancel").count == 0
-        assert {info.state for info in broker.client.list_all()} == {"cancelled", "skipped"}
+        assert not list(broker.client.list_all())
 
 
 @pytest.mark.slow

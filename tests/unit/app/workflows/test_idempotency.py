@@ -124,18 +124,6 @@ def test_durable_tasks_and_coroutines_share_the_key(broker):
     assert ids == {trio.run(submit).id}
 
 
-@pytest.mark.slow
-def test_key_needs_an_atomic_workflow(broker):
-    largest = group(add.task(number) for number in range(1000))
-    for too_large in (largest.then(total), group(length.task("x" * 4_200_000) for _ in range(2))):
-        with pytest.raises(InvalidRequest) as raised:
-            too_large.submit(idempotency_key="k")
-        assert raised.value.detail["field"] == "idempotency_key"
-    assert stored_ids(broker) == set()
-    assert largest.submit(idempotency_key="k").id == largest.submit(idempotency_key="k").id
-    assert len(stored_ids(broker)) == 1000
-
-
 @pytest.mark.parametrize("key", ["", 1.7, "k" * 600])
 def test_invalid_key_is_rejected(broker, key):
     with pytest.raises(InvalidRequest) as raised:

@@ -1,0 +1,33 @@
+"""A task that returns a workflow of several requests. It also runs on 0.14.0, so it imports only ``tq``."""
+
+import os
+import signal
+
+from tq import App, ClientMiddleware, current, group
+from tq.app.workflows import submit
+
+RECIPIENTS = list(range(10))
+submit.BATCH_BYTES_MAX = 40  # A request then holds three calls.
+
+
+class Crash(ClientMiddleware):
+    def before_submit(self, spec):
+        if spec.type == "mail" and b"7" in spec.payload and os.environ.get("CRASH"):
+            os.kill(os.getpid(), signal.SIGKILL)
+        return spec
+
+
+app = App(edition=2027, middleware=[Crash()])
+
+
+@app.task(name="mail", queue="mail")
+def mail(recipient: int) -> int:
+    return recipient
+
+
+def announce() -> list[int]:
+    return group(mail.options(headers={"fence": str(current().fence)}).task(each) for each in RECIPIENTS)
+
+
+plain = app.task(name="plain")(announce)
+durable = app.durable_task(name="durable")(announce)

@@ -1,0 +1,38 @@
+"""A task that returns other calls in every attempt, in a workflow that takes several requests.
+
+It extends the app of documents.py, and records its effects in the same ledger. campaign_checks.py checks them.
+"""
+
+from __future__ import annotations
+
+import random
+import uuid
+
+from tests.tools.torture import work
+from tests.tools.torture.campaign_checks import RECIPIENTS
+from tests.tools.torture.documents import app
+from tests.tools.torture.orders import LEDGER, RETRY
+from tq import current, group
+from tq.app.workflows import submit as workflow_submit
+from tq.errors import TqError
+
+workflow_submit.BATCH_BYTES_MAX = 200  # A request then holds three mails. The orders' groups still fit into one.
+
+
+@app.task(queue=work.PARTS, retry=RETRY)
+def mail(campaign: str, draft: int, recipient: int) -> None:
+    LEDGER.write("mailed", campaign=campaign, draft=draft, recipient=recipient, id=current().id)
+
+
+@app.task(queue=work.ORDERS, retry=RETRY)
+def campaign(name: str) -> None:
+    return group(mail.task(name, current().fence, recipient) for recipient in range(RECIPIENTS))
+
+
+def submit(rng: random.Random) -> None:
+    id = str(uuid.UUID(bytes=work.new_id(rng)))
+    try:
+        campaign.options(id=id).submit(id)
+    except TqError:
+        return  # The outcome is unknown, so the campaign is not checked.
+    LEDGER.write("announced", campaign=id)
