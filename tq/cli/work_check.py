@@ -22,11 +22,6 @@ _TEXTS: Final = {
         "because task {ids[0]} of type {holder_type} held its unique key. All task types share unique keys. "
         "Unless this is intended, give each type's keys a prefix"
     ),
-    "repeated_workflow": (
-        "A task of type {name} submitted a new workflow {age} ago, after an earlier one could already start, so calls "
-        "may run twice. To prevent this, select the calls in a step of a durable task, and keep their order. "
-        "See `tq explain {ids[0]}`"
-    ),
     "shared_key": (
         "The unfinished tasks {ids[0]} ({name}) and {ids[1]} have the same unique key, which a manual retry does not "
         "check. If only one may run, cancel the other with `tq cancel ID`"

@@ -29,6 +29,7 @@ FIELDS = {
     "key": "'ana'",
     "on": "success",
     "state": "pending",
+    "code": "CONFLICT",
     "count": "1000",
     "cycle": "A → B → A",
     "target": "a" * 32,
@@ -71,9 +72,7 @@ def test_displayed_wording_of_stored_messages(snapshot: Any) -> None:
 
 @pytest.mark.parametrize("state_format", [DURABLE_FORMAT, MESSAGE_CODES_FORMAT])
 def test_stored_messages_decode_to_their_fields_and_hide_references(state_format) -> None:
-    without_sentence = {stored_text.INVALID_LIMITS, stored_text.BATCH_LOST, stored_text.RETRY_OF_UNDONE_CHILD}
-    without_sentence |= {stored_text.RETRY_AFTER_PURGE, stored_text.RETRY_OF_WITHDRAWN, stored_text.RETRY_WOULD_REPEAT}
-    without_sentence.add(stored_text.INPUT_CANCELLED)
+    without_sentence = {each for each in TEMPLATES.values() if each.code not in legacy_text.STORED_SENTENCES}
     newer = without_sentence if state_format < MESSAGE_CODES_FORMAT else set()
     for template in set(TEMPLATES.values()) - {stored_text.TIMED_OUT} - newer:
         message = example(template)

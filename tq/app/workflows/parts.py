@@ -65,10 +65,10 @@ class PartList:
         }
         self._listed.update(positions)
         parts = [[positions[index], int(_role_of(self._nodes[index]))] for index in sorted(positions)]
-        owner = self._returning and [self._returning.id_bytes, self._returning.fence]
+        owner = None if self._returning is None else [self._returning.id_bytes, self._returning.fence]
         # A group's node follows its members, so a later request extends each group whose node it has.
         exports = [position for position, index in enumerate(indexes) if self._last_uses.get(index, index) >= end]
-        request = self._upload and PlanRequest(self._upload.id, self._upload.stored, exports)
+        request = None if self._upload is None else PlanRequest(self._upload.id, self._upload.stored, exports)
         return Placement(WorkflowBatch(self._id, first_number, parts, is_last, owner), self._upload, request)
 
     def finish(self, outcomes: list[Submitted]) -> list[Submitted]:

@@ -237,7 +237,7 @@ def _redact_outcome(txn: ReadTxn, requester: Requester, item: Sequence[Any]) -> 
     if outcome == FOLLOW:
         target_id = FollowBody(*body).delegate_id
         plan = plans.read(txn, target_id)
-        is_visible_plan = plan is not None and not requester.principal.queues.find_hidden(plan.task_counts)
+        is_visible_plan = plan is not None and not requester.principal.queues.find_hidden(list(plan.task_counts))
         if not is_visible_plan and not is_task_visible(txn, requester, target_id):
             error_type, message = delegation.missing_target_error(target_id)
             return [

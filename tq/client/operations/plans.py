@@ -52,7 +52,7 @@ def _await_creation(operations: BaseOperations, upload: Upload, index: int, time
         if reply.corrections is None:
             index = reply.index + 1
         elif reply.corrections:
-            upload.corrections.update(reply.corrections)
+            upload.corrections |= {row[0]: row[1] for row in reply.corrections}
             after, _actual_id = reply.corrections[-1]
         else:
             return

@@ -39,7 +39,7 @@ def rebuild(txn: Txn, losses: Losses) -> None:
         if owner is None and plan.id not in busy:
             _park(txn, plan, b"")
         elif owner is not None and delegation.is_restarting(txn, owner) and busy.isdisjoint([plan.id, owner.id]):
-            _park(txn, plan, keys.POSITION.pack(owner.ready_index, owner.ready_ordinal))
+            _park(txn, plan, plans.position_of(owner))
     _delete_dangling_rows(txn, busy)
 
 

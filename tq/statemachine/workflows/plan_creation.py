@@ -78,7 +78,7 @@ def commit_returned(ctx: ApplyContext, task: Task, plan: Plan, parameter: str) -
     task.waits_left = 0
     save(ctx, task)
     if earlier is None:
-        group.queue_work(ctx, plans.work_item(plan.id, _position_of(task)))
+        plans.continue_for_owner(ctx, task)
     else:
         delegation.queue_restart(ctx, task, 0)
     return None
@@ -105,17 +105,6 @@ def _commit(ctx: ApplyContext, plan: Plan) -> Plan:
     return plan
 
 
-def continue_for_owner(ctx: ApplyContext, task: Task) -> None:
-    """Continue the plan of a retried task, whose existing parts have been restarted."""
-    plan = plans.read_committed(ctx.txn, task)
-    assert plan is not None
-    group.queue_work(ctx, plans.work_item(plan.id, _position_of(task)))
-
-
-def _position_of(task: Task) -> bytes:
-    return keys.POSITION.pack(task.ready_index, task.ready_ordinal)
-
-
 # ---- Slices ----
 
 
@@ -129,7 +118,11 @@ def run_slice(ctx: ApplyContext, work: list[Any]) -> int:
         task = load(ctx, plan.owner[0])
         # A task that has been cancelled since has another state, or another position after a retry.
         is_waiting = task is not None and task.state is State.WAITING and not task.reason
-        return _advance_returned(ctx, task, plan, work) if task and is_waiting and position == _position_of(task) else 1
+        return (
+            _advance_returned(ctx, task, plan, work)
+            if task and is_waiting and position == plans.position_of(task)
+            else 1
+        )
     if plan.is_creating:
         return _advance_submitted(ctx, plan)
     if _is_abandoned(ctx, plan):
@@ -165,7 +158,7 @@ def _advance_submitted(ctx: ApplyContext, plan: Plan) -> int:
 
 
 def _advance_returned(ctx: ApplyContext, task: Task, plan: Plan, work: list[Any]) -> int:
-    cost, error = 1, plan.error and from_wire(stored_text.load_error(plan.error))
+    cost, error = 1, None if plan.error is None else from_wire(stored_text.load_error(plan.error))
     if plan.is_creating:
         # A request can be large, so it is not read again while its queue is full.
         request = (
@@ -309,4 +302,4 @@ def _is_accessible(ctx: ApplyContext, scope: QueueScope, command: SubmitParts) -
             return False
         holder = queries.unique_holder(ctx.txn, spec, ctx.time_ms)
         ids += [holder or spec.id, *(parent for parent, _condition in spec.depends_on)]
-    return not any(scope.find_hidden(queries.queues_of(ctx.txn, id) or ()) for id in set(ids))
+    return not any(scope.find_hidden(queries.queues_of(ctx.txn, id) or ()) for id in dict.fromkeys(ids))

@@ -30,8 +30,8 @@ def store_request(ctx: ApplyContext, command: PlanStore) -> object:
     txn, batch, (id, number, exports) = ctx.txn, WorkflowBatch(*command.batch), PlanRequest(*command.request)
     plan = plans.read(txn, id) or Plan(id, batch.workflow, batch.owner, command.is_watched, command.queues, 0, {})
     is_same_upload = (plan.owner, plan.scope) == (batch.owner, command.queues)
-    if is_same_upload and number == plan.stored - 1 and (response := txn.get(Table.KEYS, keys.plan_response(id))):
-        return cbor.loads(response)
+    if is_same_upload and number == plan.stored - 1 and (saved := txn.get(Table.KEYS, keys.plan_response(id))):
+        return cbor.loads(saved)
     if not is_same_upload or number != plan.stored or plan.has_last_request:
         return InvalidState(
             f"cannot continue the upload of a workflow, because it was discarded after {limits.PLAN_IDLE_MS // 60_000} "
@@ -39,6 +39,7 @@ def store_request(ctx: ApplyContext, command: PlanStore) -> object:
         )
     if batch.owner is None:  # The submitter's handle needs the actual ID of each part.
         exports = sorted({*exports, *(position for position, _role in batch.parts)})
+    error: TqError | None
     if error := submit_parts.validate_positions(command, exports) or _check_other_plan(ctx, plan):
         return error
     items, group_items, task_counts = _preview(ctx, plan, command)

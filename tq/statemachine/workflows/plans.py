@@ -149,6 +149,17 @@ def work_item(plan_id: bytes, position: bytes = b"") -> list[Any]:
     return [group.PLAN, plan_id, position, 0, 0]
 
 
+def position_of(owner: Task) -> bytes:
+    return keys.POSITION.pack(owner.ready_index, owner.ready_ordinal)
+
+
+def continue_for_owner(ctx: ApplyContext, owner: Task) -> None:
+    """Queue the creation of what remains of the plan that a waiting task has returned."""
+    plan = read_committed(ctx.txn, owner)
+    assert plan is not None
+    group.queue_work(ctx, work_item(plan.id, position_of(owner)))
+
+
 # ---- Deletion ----
 
 

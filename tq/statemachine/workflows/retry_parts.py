@@ -32,7 +32,7 @@ from tq.statemachine.workflows import (
     group_parts,
     inputs,
     parked_work,
-    plan_creation,
+    plans,
     records,
 )
 from tq.statemachine.workflows.group_parts import RetryFunction
@@ -207,7 +207,7 @@ def continue_for_owner(ctx: ApplyContext, work: list[Any], retry: RetryFunction)
         return progress.cost
     delegated = inputs.read_delegate(ctx.txn, id)
     if delegated is None:
-        plan_creation.continue_for_owner(ctx, load(ctx, id) or task)
+        plans.continue_for_owner(ctx, load(ctx, id) or task)
         return progress.cost
     delegate_id, _parameter = delegated
     if workflow is None or delegate_id != workflow.last_step:  # Debouncing has replaced the last step.
