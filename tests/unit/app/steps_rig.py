@@ -14,7 +14,7 @@ from tq.app.invoke import make_handler
 from tq.app.serialization.codecs import JsonCodec
 from tq.errors import StaleFence
 from tq.model.enums import COMPLETE, WAIT
-from tq.model.step_record import Kind, StepRecord, decode
+from tq.model.step_record import Kind, StepRecord, decode, is_start_record
 from tq.protocol.outcomes import AttemptOutcome
 from tq.worker.context import Context
 from tq.worker.durable.writer import Row, WriteCallback
@@ -50,8 +50,9 @@ class DurableTaskRig:
 
     @property
     def steps(self) -> list[StepRecord]:
-        """The records, except for the START row."""
-        return [record for _, row in self.rows if (record := decode(row)).kind is not Kind.START]
+        """The records, except for the START row and the start records."""
+        records = [decode(row) for _, row in self.rows if not is_start_record(row)]
+        return [record for record in records if record.kind is not Kind.START]
 
     suspend_after_ms = 0
 

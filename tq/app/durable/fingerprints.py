@@ -30,7 +30,7 @@ from tq.app.identity import Identity, identify_value, to_bytes
 from tq.app.serialization.codecs import Codec
 from tq.app.serialization.coercion import call_coercing, encode_coercing, standardize
 from tq.app.serialization.custom_codecs import guarded, is_default, may_differ_from_key_form
-from tq.app.serialization.json_options import KEY_FORM, KEY_FORM_WITH_DEFAULTS, force_options
+from tq.app.serialization.json_options import KEY_FORM, KEY_FORM_WITH_DEFAULTS, VALUE_FORM, force_options
 from tq.app.serialization.set_order import ModelCache, SetOrder, ordering_sets
 from tq.app.workflows.nodes import Nodes, TaskNode
 from tq.errors import InvalidRequest
@@ -249,7 +249,8 @@ def _encode_for_key(codec: Codec, value: Any, hint: Any, sent: bytes | None) -> 
     for last_resort, options in product((None, standardize), (KEY_FORM, KEY_FORM_WITH_DEFAULTS)):
         with force_options(options), suppress(InvalidRequest):
             return call_coercing(guarded(codec).encode, value, hint, last_resort)[1][1]
-    return encode_coercing(guarded(codec), value, hint)[1]
+    with force_options(VALUE_FORM):  # This omits the mark of `dropped_fields.py`.
+        return encode_coercing(guarded(codec), value, hint)[1]
 
 
 def fingerprint_nodes(nodes: Nodes, combine: Combine) -> Fingerprint:

@@ -8,13 +8,12 @@ from typing import Any
 
 from tq.app.durable.context import context_outside_step
 from tq.app.durable.early_submits import note_submission
-from tq.app.durable.effects import flush_step_log
 from tq.app.durable.fingerprints import Fingerprint, Fingerprinter
 from tq.app.durable.interfaces import SignalInterface
 from tq.app.durable.parent_task import as_parent
 from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest
-from tq.app.durable.submits import create_operation
+from tq.app.durable.submits import create_operation, store_start
 from tq.app.effects import Effects, client_call
 from tq.app.serialization.coercion import call_coercing
 from tq.app.serialization.custom_codecs import guarded, is_randomized
@@ -92,9 +91,7 @@ def _send_durably(
     operation: DurableOperation, request: Callable[[str], Effects[bytes]], idempotency_key: str | None
 ) -> Effects[bytes]:
     def send_and_record() -> Effects[bytes]:
-        # Wait until the task's earlier records are stored, and send nothing if the run has been stopped meanwhile.
-        yield flush_step_log(operation.step_log)
-        operation.step_log.check_open()
+        yield from store_start(operation)
         id = yield from request(idempotency_key or to_text(operation.step_id()))
         operation.append(step_record.encode_tasks(operation.key, operation.name, [id]))
         return id

@@ -8,6 +8,7 @@ the task is purged, whatever its final state.
 fields over time. Applying the log reads just these parts, each with its own parser:
 
 - The kind, to decide which workers can replay the record (``tq/model/divergence.py``).
+- Whether it is a start record, which does not count toward the limits (``step_record.is_start_record``).
 - The receipt of a signal (``tq/model/signal_record.py``).
 - The write of a stored value (``tq/model/value_record.py``).
 - The items that a run passes to the next run (``tq/model/handover_record.py``).
@@ -35,7 +36,7 @@ from typing import Any, Final, NamedTuple
 
 from tq import limits
 from tq.errors import TqError
-from tq.model import cbor, signal_record, value_record
+from tq.model import cbor, signal_record, step_record, value_record
 from tq.model.divergence import is_durable_row
 from tq.model.enums import ReportOutcome, State
 from tq.model.positions import ITEM_ID, STEP_ITEM_UNDO
@@ -47,6 +48,7 @@ from tq.statemachine.attempts import values
 from tq.statemachine.commands import StepsAppend
 from tq.statemachine.durable import awaited_children, history_reserve, mailbox, pause_record, references
 from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
+from tq.statemachine.log_formats import START_RECORDS_FORMAT
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.store import keys
@@ -55,6 +57,19 @@ from tq.store.txn import ReadTxn, Txn
 
 Row = list[Any]
 """A step record as ``[log time, record bytes]``."""
+
+
+class StartRecords(NamedTuple):
+    """The number and the total size of the start records that are exempt from a step log's limits."""
+
+    record_count: int = 0
+    size_bytes: int = 0
+
+    def add(self, record: bytes) -> StartRecords:
+        """Return the totals after one more record of any kind."""
+        if self.record_count == limits.START_RECORDS_MAX or not step_record.is_start_record(record):
+            return self
+        return StartRecords(self.record_count + 1, self.size_bytes + len(record))
 
 
 class Header(NamedTuple):
@@ -69,6 +84,7 @@ class Header(NamedTuple):
         successor: The ID of the task that took over the undos (``run_again.py``), or zeros.
         is_durable: Whether only workers with ``Feature.DURABLE`` can run the task.
         held_until_ms: The log time before which compensation must not start, because a step may still be running.
+        starts: The start records. They are counted only once the step log would otherwise be full.
     """
 
     record_count: int = 0
@@ -80,11 +96,19 @@ class Header(NamedTuple):
     successor: bytes = bytes(limits.ID_BYTES)
     is_durable: bool = False
     held_until_ms: int = 0
+    starts: StartRecords | None = None
 
     @property
     def has_successor(self) -> bool:
         """Whether a rerun of the task has taken over its compensations. If not, ``successor`` is all zeros."""
         return any(self.successor)
+
+    @property
+    def counted_size(self) -> tuple[int, int]:
+        """The number of records and the bytes that count toward the limits."""
+        if self.starts is None:
+            return self.record_count, self.size_bytes
+        return self.record_count - self.starts.record_count, self.size_bytes - self.starts.size_bytes
 
     @property
     def deletion_cost_bytes(self) -> int:
@@ -95,6 +119,7 @@ class Header(NamedTuple):
 _HEADER: Final = struct.Struct(">IQHQI?16s")
 _DURABLE_MARK: Final = b"\x01"  # Follows the other fields, so that other headers keep the bytes of format 4.
 _HELD: Final = struct.Struct(">?Q")  # Replaces the mark if compensation has been held.
+_STARTS: Final = struct.Struct(">II")  # Follows ``_HELD``.
 _PAGE_ROWS: Final = 4  # Small, because each row can be large.
 # What copying or deleting one record costs against an entry's read budget.
 RECORD_COST_BYTES: Final = 4 * limits.KIB
@@ -141,9 +166,8 @@ def _append_step(
     header = read_header(txn, task)
     if number != header.record_count:
         return _ALREADY if number < header.record_count else stale_status(task.state)
-    size_bytes = header.size_bytes + len(record) + len(undo or b"")
-    undo_count = header.undo_count + (undo is not None)
-    if not history_reserve.has_room(ctx, task, number + 1, size_bytes, undo_count):
+    grown = _add_record(ctx, id, header, record, undo)
+    if not history_reserve.has_room(ctx, task, *grown.counted_size, grown.undo_count):
         return Rejection(ReportOutcome.FULL).encode()
     value = None if ctx.format < replay_only.VALUES_FORMAT else value_record.find_write(record)
     if value is not None and (status := values.write(ctx, task, value)).__class__ is list:
@@ -155,9 +179,7 @@ def _append_step(
     # Older workers cannot replay some kinds of records (`is_durable_row`). After the first such record, `is_durable`
     # restricts the task to newer workers.
     is_durable = header.is_durable or (False if ctx.format < replay_only.DURABLE_FORMAT else is_durable_row(record))
-    write_header(
-        txn, id, Header(number + 1, size_bytes, undo_count, is_durable=is_durable, held_until_ms=header.held_until_ms)
-    )
+    write_header(txn, id, grown if is_durable == grown.is_durable else grown._replace(is_durable=is_durable))
     # The new step shows that the task has got past any divergence that had paused it.
     if header.is_durable:
         pause_record.clear(ctx, task)
@@ -179,17 +201,48 @@ def _append_step(
     return _APPLIED
 
 
+def _add_record(ctx: ApplyContext, id: bytes, header: Header, record: bytes, undo: bytes | None) -> Header:
+    """Return the summary of an unfinished task's step log after one more record."""
+    record_count, size_bytes = header.record_count + 1, header.size_bytes + len(record) + len(undo or b"")
+    starts = header.starts
+    is_full = record_count > limits.STEP_LOG_ROWS_MAX or size_bytes > limits.STEP_LOG_BYTES_MAX
+    if starts is None and is_full and ctx.state_format >= START_RECORDS_FORMAT:
+        ctx.read_bytes += header.size_bytes
+        starts = count_start_records(ctx.txn, id)
+    return Header(
+        record_count,
+        size_bytes,
+        header.undo_count + (undo is not None),
+        is_durable=header.is_durable,
+        held_until_ms=header.held_until_ms,
+        starts=None if starts is None else starts.add(record),
+    )
+
+
+def count_start_records(txn: ReadTxn, id: bytes) -> StartRecords:
+    """Read the whole step log of task ``id``, and return the totals of its start records."""
+    starts = StartRecords()
+    cursor: bytes | None = b""
+    while cursor is not None:
+        page, cursor, _read_bytes = read_page(txn, id, cursor, limits.STEP_LOG_PAGE_BYTES)
+        for _time_ms, record in page:
+            starts = starts.add(record)
+    return starts
+
+
 def append_resolution(ctx: ApplyContext, task: t.Task, record: bytes) -> bool:
     """Append a record of an operator's decision (``tq resolve``) about how a paused task should continue.
 
     The task must not be running. Return False if the step log is full.
     """
     header = read_header(ctx.txn, task)
-    size_bytes = header.size_bytes + len(record)
-    if header.record_count >= limits.STEP_LOG_ROWS_MAX or size_bytes > limits.STEP_LOG_BYTES_MAX:
+    grown = _add_record(ctx, task.id, header, record, None)
+    record_count, size_bytes = grown.counted_size
+    if record_count > limits.STEP_LOG_ROWS_MAX or size_bytes > limits.STEP_LOG_BYTES_MAX:
         return False
     ctx.txn.put(Table.HISTORY, keys.step_log_row(task.id, header.record_count), keys.pack_u64(ctx.time_ms) + record)
-    write_header(ctx.txn, task.id, header._replace(record_count=header.record_count + 1, size_bytes=size_bytes))
+    header = header._replace(record_count=grown.record_count, size_bytes=grown.size_bytes, starts=grown.starts)
+    write_header(ctx.txn, task.id, header)
     return True
 
 
@@ -225,6 +278,12 @@ def count_records(txn: ReadTxn, task: t.Task) -> int:
     return read_header(txn, task).record_count
 
 
+def count_limited_records(txn: ReadTxn, task: t.Task) -> int:
+    """Return how many records count toward the limit. This can read the whole step log."""
+    header = read_header(txn, task)
+    return header.record_count - (header.starts or count_start_records(txn, task.id)).record_count
+
+
 def row_bound(txn: ReadTxn, task: t.Task) -> int:
     """Return a number above those of all records. Cleanups store it, so it is constant unless a reserve is in use."""
     return max(limits.STEP_LOG_ROWS_MAX, count_records(txn, task))
@@ -246,17 +305,21 @@ def read_header_of(txn: ReadTxn, id: bytes) -> Header:
     if raw is None:
         return _EMPTY_HEADER
     later = raw[_HEADER.size :]
-    return Header._make((*_HEADER.unpack_from(raw), later[:1] == _DURABLE_MARK, int.from_bytes(later[1:], "big")))
+    held_until_ms = int.from_bytes(later[1 : _HELD.size], "big")
+    starts = StartRecords(*_STARTS.unpack_from(later, _HELD.size)) if len(later) > _HELD.size else None
+    return Header._make((*_HEADER.unpack_from(raw), later[:1] == _DURABLE_MARK, held_until_ms, starts))
 
 
 def write_header(txn: Txn, id: bytes, header: Header) -> None:
     """Store the summary of the step log of task ``id``.
 
-    The last two fields were added later. They are stored only if they are set, so that all other summaries keep the
+    The last three fields were added later. They are stored only if they are set, so that all other summaries keep the
     bytes that older versions wrote.
     """
-    *fields, is_durable, held_until_ms = header
+    *fields, is_durable, held_until_ms, _starts = header
     later = _HELD.pack(is_durable, held_until_ms) if held_until_ms else _DURABLE_MARK * header.is_durable
+    if header.starts is not None:
+        later = _HELD.pack(is_durable, held_until_ms) + _STARTS.pack(*header.starts)
     txn.put(Table.HISTORY, keys.step_log_head(id), _HEADER.pack(*fields) + later)
 
 

@@ -53,7 +53,7 @@ async def resolve_task(
     id: Id,
     action: Annotated[ResolutionAction, Choice(*ACTIONS)],
     call: Annotated[str | None, String(1, limits.NAME_CHARS_MAX)] = None,
-    position: Annotated[int | None, Integer(0, limits.STEP_LOG_ROWS_MAX)] = None,
+    position: Annotated[int | None, Integer(0, limits.STEP_LOG_ROWS_END)] = None,
     all_alike: Annotated[bool, Boolean()] = False,
     allow_repeat: Annotated[bool, Boolean()] = False,
 ) -> Resolved:

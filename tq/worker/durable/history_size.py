@@ -10,14 +10,14 @@ from typing import NamedTuple
 
 from tq import limits
 from tq.model import cbor
-from tq.model.step_record import KIND_OFFSET, Kind
+from tq.model.step_record import KIND_OFFSET, Kind, is_start_record
 
 
 class HistorySize(NamedTuple):
     """The size of a task's step history, as returned by ``history_size``.
 
     Attributes:
-        records: The number of records. The limit is 10,000.
+        records: The number of records, not counting those that only mark a start. The limit is 10,000.
         size_bytes: The total size of the records. The limit is 64 MiB, and also includes the arguments of
             compensations, which are not counted here.
         compensations: The number of registered compensations. The limit is 1,000.
@@ -39,6 +39,8 @@ class HistorySize(NamedTuple):
 
 def add_row(size: HistorySize, row: bytes) -> HistorySize:
     """Return the size of a history after one more encoded record."""
+    if is_start_record(row):
+        return size
     has_compensation = row[KIND_OFFSET] == Kind.BEGUN
     return HistorySize(size.records + 1, size.size_bytes + len(row), size.compensations + has_compensation)
 

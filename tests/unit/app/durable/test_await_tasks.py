@@ -36,6 +36,7 @@ from tq.testing import MemoryBroker, memory_broker
 from tq.testing.worker import CrashInjector
 from tq.verdicts import Stopped
 from tq.worker.context import Context
+from tq.worker.durable.flush import aflush
 from tq.worker.durable.suspension import ActiveWait
 
 app = App(runtime="trio")
@@ -563,6 +564,8 @@ def test_cancellation_reports_all_awaited_children() -> None:
 async def is_cancelled_while_it_submits() -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(slow.task().aresult)
+        await trio.lowlevel.checkpoint()
+        await aflush(current().step_log)  # The submission is sent as soon as its start record is stored.
         await app.handle(current().id).acancel()
 
 
@@ -683,7 +686,7 @@ async def submits_during_first_step() -> str:
 def test_submission_in_flight_during_the_first_step_is_not_repeated(broker: MemoryBroker) -> None:
     assert submits_during_first_step.submit().result(timeout=100) == "done"
     broker.advance(10)
-    assert done == ["first", (1, 2)]
+    assert sorted(done, key=str) == [(1, 2), "first"]
 
 
 @app.durable_task

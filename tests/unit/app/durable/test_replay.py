@@ -333,11 +333,11 @@ async def raises_early() -> str:
 @pytest.mark.parametrize(
     ("code", "position", "held", "cause"),
     [
-        (inserted, 2, ["audit"], Cause.BLOCKED),
-        (stamped, 2, ["work"], Cause.BLOCKED),
-        (removed, 1, [], Cause.RETURNED),
-        (returns_early, 2, [], Cause.RETURNED),
-        (raises_early, 2, [], Cause.RAISED),
+        (inserted, 5, ["audit"], Cause.BLOCKED),
+        (stamped, 5, ["work"], Cause.BLOCKED),
+        (removed, 3, [], Cause.RETURNED),
+        (returns_early, 5, [], Cause.RETURNED),
+        (raises_early, 5, [], Cause.RAISED),
     ],
 )
 def test_changed_code_pauses_until_it_is_rolled_back(

@@ -143,7 +143,9 @@ def test_replay_repeats_no_call(orders, codec, is_durable):
     with inline(app) as broker:
         handle = job.submit()
         handle.result(timeout=600)
-        names = [record.name for record in read_records(broker, handle.id)]
+        names = [
+            record.name for record in read_records(broker, handle.id) if record.kind is not step_record.Kind.STARTING
+        ]
     assert (len(effects), names.count("send order"), names.count("order")) == (7, 1, is_durable)
 
 

@@ -269,8 +269,8 @@ def test_slots_are_neither_exceeded_nor_lost_when_workers_and_the_leader_die():
 
 
 @pytest.mark.parametrize("end", ["stop", "kill"])
-@pytest.mark.parametrize(("stored_steps", "charged"), [(0, 2), (1, 1)])
-def test_task_that_resumes_on_another_worker_pays_its_quota_once(end, stored_steps, charged):
+@pytest.mark.parametrize("stored_steps", [0, 1])
+def test_task_that_resumes_on_another_worker_pays_its_quota_once(end, stored_steps):
     app = App()
     call = as_step("trio", lambda _: None)
 
@@ -287,7 +287,7 @@ def test_task_that_resumes_on_another_worker_pays_its_quota_once(end, stored_ste
         getattr(worker, end)()
         successor = broker.run(app)
         broker.advance(60)
-        assert (len(successor.running), app.client.limits("daily")[0].used) == (1, charged)
+        assert (len(successor.running), app.client.limits("daily")[0].used) == (1, 1)
 
 
 def test_deploy_that_drops_the_limits_refunds_the_prepaid_charge():
