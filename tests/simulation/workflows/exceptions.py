@@ -93,9 +93,9 @@ def was_tolerated(history: History, call: Call, completed_parents: set[str]) -> 
 
 
 def is_named_by_a_retry(workflow: Chain, call: Call) -> bool:
-    """A handle names the only part of its workflow. If it cannot find the workflow's record, it names every step."""
+    """A handle names the only part of its workflow."""
     is_only_part = len(workflow.steps) == 1 and workflow.steps[0].handler is None
-    return (is_only_part or may_share_its_id(workflow)) and any(step.work == call for step in workflow.steps)
+    return is_only_part and any(step.work == call for step in workflow.steps)
 
 
 def is_ambiguous(workflow: Chain) -> bool:

@@ -236,8 +236,6 @@ class _Scenario(ClientMiddleware):
     def _cancel_running_part(self) -> None:
         """Cancel one part by its own ID. For the workflow, this is a failure of that part."""
         for run in self._history.running:
-            if len(self._case.workflow.steps) > 1 and is_named_by_a_retry(self._case.workflow, run.call):
-                continue  # Whether a retry restarts it depends on whether another caller has shared the last step.
             if not (run.call.is_shared or run.is_disturbed or run.call.name in self._history.handlers):
                 self._history.note(f"cancel {run.call.name}")
                 self._history.record_failure(run.call.name)

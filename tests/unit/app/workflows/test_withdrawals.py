@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 
 from tests.unit.app.shop import Shop
@@ -48,6 +50,25 @@ def test_retry_leaves_a_withdrawn_member_and_restarts_the_others(cancellation, w
         }
         retries.get(way, handle.retry)()
         assert states(shop, "mail", "bad") == ["cancelled", "completed"]
+
+
+@pytest.mark.parametrize("is_withdrawn", [False, True])
+@pytest.mark.parametrize("cause", ["shared last step", "purged step"])
+def test_handle_that_cannot_find_its_record_leaves_a_withdrawn_step(cause, is_withdrawn):
+    with Shop().running() as shop:
+        last = shop.call("log", unique="log")
+        handle = shop.call("charge").then(shop.call("mail", delay=60)).then(last).submit()
+        shop.advance(10)
+        if cause == "purged step":
+            shop.client.purge(shop.find("charge").id)
+        else:
+            shop.call("other").then(last).submit()
+        if is_withdrawn:
+            shop.find("mail").cancel()
+        handle.cancel()
+        with pytest.raises(InvalidState, match="on its own") if is_withdrawn else nullcontext():
+            handle.retry()
+        assert states(shop, "mail") == ["cancelled" if is_withdrawn else "completed"]
 
 
 @pytest.mark.parametrize("way", ["ID", "state"])
