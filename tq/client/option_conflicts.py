@@ -3,32 +3,10 @@
 from __future__ import annotations
 
 import warnings
-from typing import Final
 
 from tq.client.specs import Debounce, Retry, TaskSpec
 from tq.client.validation import absolute_ms
 from tq.errors import InvalidRequest
-from tq.system import Clock
-from tq.util.warn_once import OnceLogger
-
-LOGGER: Final = "tq.client.options"
-NEVER_DUE_MESSAGE: Final = "tq: task %s: `%s` %s. This limit includes the time until the task is due."
-
-
-class StartCheck:
-    """Warns, once for each task type, about a submission whose time limit ends before the task may start.
-
-    It logs instead of issuing a ``RuntimeWarning``, which would make the submission fail under ``-W error``.
-    """
-
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
-        self._log = OnceLogger(LOGGER)
-
-    def check(self, spec: TaskSpec) -> None:
-        """Check a task whose options are valid."""
-        if not spec.promise and (conflict := find_blocking_option(spec, self._clock.wall_ms())) is not None:
-            self._log.warn(spec.type, NEVER_DUE_MESSAGE, spec.type, *conflict)
 
 
 def reject_never_due(spec: TaskSpec, now_ms: int | None) -> None:

@@ -1,7 +1,6 @@
 """Each way in which a submission can end, or wait indefinitely, without running, and what tq reports about it."""
 
 import json
-import logging
 from collections.abc import Callable
 from contextlib import nullcontext
 from datetime import timedelta
@@ -30,7 +29,6 @@ from tq.auth.permissions import QueueScope
 from tq.broker.leader.services.log_dropped_work import KEY_COLLISION_EVENT, NEVER_DUE_EVENT
 from tq.cli.options import payload as payload_option
 from tq.client.notices import Notices
-from tq.client.option_conflicts import NEVER_DUE_MESSAGE
 from tq.model.enums import State
 from tq.statemachine.views.work_notes import scan_work_notes
 from tq.testing import inline, memory_broker
@@ -56,6 +54,12 @@ def broken() -> None:
 @app.task(name="patient")
 def patient() -> None:
     raise Snooze(DAY)
+
+
+@pytest.fixture(autouse=True)
+def allow_tasks_that_never_start(monkeypatch):
+    """Submit as a client in another language would, so that the broker has such tasks to report."""
+    monkeypatch.setattr("tq.client.gate.reject_never_due", lambda _spec, _now_ms: None)
 
 
 @pytest.fixture
@@ -150,25 +154,28 @@ class Case(NamedTuple):
     outcome: str = "created"
 
 
-BOTH = "client broker"
 LATE = Debounce("k", seconds=DAY)
 CASES = {
-    "expiry before the delay": Case(plain(delay=DAY, expires_in=5), "expired", "before it was due", "never due", BOTH),
+    "expiry before the delay": Case(
+        plain(delay=DAY, expires_in=5), "expired", "before it was due", "never due", "broker"
+    ),
     "deadline before the delay": Case(
-        plain(delay=DAY, deadline=5), "dead", "before it was due", "never due, dead", BOTH
+        plain(delay=DAY, deadline=5), "dead", "before it was due", "never due, dead", "broker"
     ),
     "expiry before the debounce": Case(
-        plain(unique=LATE, expires_in=60), "scheduled", "`expires_in`", "never due", BOTH
+        plain(unique=LATE, expires_in=60), "scheduled", "`expires_in`", "never due", "broker"
     ),
-    "deadline before the debounce": Case(plain(unique=LATE, deadline=60), "scheduled", "`deadline`", "never due", BOTH),
+    "deadline before the debounce": Case(
+        plain(unique=LATE, deadline=60), "scheduled", "`deadline`", "never due", "broker"
+    ),
     "expiry before not_before": Case(
-        lambda b: submit(b, not_before=tomorrow(b), expires_in=60), "scheduled", "`expires_in`", "never due", BOTH
+        lambda b: submit(b, not_before=tomorrow(b), expires_in=60), "scheduled", "`expires_in`", "never due", "broker"
     ),
     "deadline before not_before": Case(
-        lambda b: submit(b, not_before=tomorrow(b), deadline=60), "scheduled", "`deadline`", "never due", BOTH
+        lambda b: submit(b, not_before=tomorrow(b), deadline=60), "scheduled", "`deadline`", "never due", "broker"
     ),
     "a timedelta and seconds": Case(
-        plain(delay=timedelta(days=1), expires_in=60), "scheduled", "`expires_in`", "never due", BOTH
+        plain(delay=timedelta(days=1), expires_in=60), "scheduled", "`expires_in`", "never due", "broker"
     ),
     "correct timedelta": Case(
         lambda b: submit(b, not_before=tomorrow(b), deadline=timedelta(days=2)), "scheduled", "delayed"
@@ -236,13 +243,12 @@ CASES = {
 }
 
 
-def list_warners(caplog, broker_lines):
-    clients = ["client" for record in caplog.records if record.msg == NEVER_DUE_MESSAGE]
-    return clients + ["broker" for line in broker_lines if line["event"] in (KEY_COLLISION_EVENT, NEVER_DUE_EVENT)]
+def list_warners(broker_lines):
+    return ["broker" for line in broker_lines if line["event"] in (KEY_COLLISION_EVENT, NEVER_DUE_EVENT)]
 
 
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
-def test_reports(case, caplog):
+def test_reports(case):
     with structlog.testing.capture_logs() as lines, memory_broker() as broker:
         broker.run(app)
         task = case.act(broker)
@@ -252,7 +258,7 @@ def test_reports(case, caplog):
         assert (task.outcome, explanation["facts"]["state"]) == (case.outcome, case.state)
         assert case.why in explanation["why"]
         assert diagnose(broker) == set(filter(None, case.doctor.split(", ")))
-    assert list_warners(caplog, lines) == case.logs.split()
+    assert list_warners(lines) == case.logs.split()
 
 
 def test_cases_cover_every_state():
@@ -275,17 +281,14 @@ def test_rejection_is_raised(broker, act, code):
     assert not broker.client.list(type="remind").tasks
 
 
-def test_each_type_is_logged_once_even_if_the_log_handler_submits(caplog, monkeypatch):
+def test_each_type_is_logged_once():
     doomed = {"delay": 60, "expires_in": 1}
-    handler = logging.Handler()
-    handler.emit = lambda _record: submit(broker, **doomed)
-    monkeypatch.setattr(logging.getLogger("tq.client"), "handlers", [handler])
     with structlog.testing.capture_logs() as lines, memory_broker() as broker:
         broker.run(app)
         broker.client.submit_many([TaskSpec("remind", **doomed)] * 2)
         submit(broker, "ship", **doomed)
         broker.advance(1)
-    assert list_warners(caplog, lines) == ["client", "client", "broker", "broker"]
+    assert list_warners(lines) == ["broker", "broker"]
 
 
 def test_note_about_a_drop_ends_after_a_day(broker):

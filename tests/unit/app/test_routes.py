@@ -39,6 +39,7 @@ from tq.contrib.opentelemetry import TracingClient, TracingWorker
 from tq.contrib.outbox import Relay, outbox
 from tq.errors import ConfigError
 from tq.testing import cluster, inline, memory_broker
+from tq.util.app_loading import CHILD_LOADING_MODULE
 
 __all__ = ["url"]
 
@@ -183,14 +184,52 @@ def test_every_route_applies_every_rule(site, route):
 
     is_full = applies is FULL
     stored, warnings = site.probe(route, tags=["reject"])
-    assert (len(stored), len(warnings)) == ((0, 0) if is_full else (1, 1))
+    assert (len(stored), len(warnings)) == ((0, 0) if is_full or route == "send_with_start" else (1, 1))
     (task,), warnings = site.probe(route, tags=["change"])
     assert (task.priority, len(warnings)) == ((1, 0) if is_full else (77, 1))
 
     stored, _warnings = site.probe(route, n="no integer")
     assert (stored, [type(error) for error in site.errors]) == ([], [InvalidRequest])
-    _stored, warnings = site.probe(route, delay=60, expires_in=30)
-    assert any("can never start" in str(report) for report in [*warnings, *site.errors, *site.broker.errors])
+    if ROUTES[route][0] != "durable":
+        stored, _warnings = site.probe(route, delay=60, expires_in=30)
+        assert not stored
+        assert any("can never start" in str(error) for error in [*site.errors, *site.broker.errors])
+
+
+@pytest.mark.parametrize("change", [{"unique": "acme:cart"}, {"queue": "acme"}], ids=str)
+def test_middleware_cannot_silently_fail_to_select_the_receiver_of_a_signal(change):
+    class Move(ClientMiddleware):
+        def before_submit(self, spec):
+            return attrs.evolve(spec, **change)
+
+    app = App(middleware=[Move()])
+    cart, poke = app.durable_task(name="cart", unique="cart")(lambda: None), app.signal("poke", int)
+    with memory_broker() as broker:
+        broker.use(app)
+        with pytest.raises(InvalidRequest):
+            poke.send_with_start(cart.task(), 1)
+        assert not broker.client.list().tasks
+        poke.send_with_start(cart.options(**change).task(), 1)
+
+
+def test_low_level_client_rejects_a_task_that_can_never_start():
+    with memory_broker() as broker:
+        with pytest.raises(InvalidRequest, match="never start"):
+            broker.client.submit("late", delay=60, expires_in=30)
+        late, early = broker.client.submit_many([TaskSpec("late", delay=60, deadline=30), TaskSpec("early")])
+        assert (late.outcome, early.outcome) == ("invalid", "created")
+
+
+def test_child_process_cannot_repeat_a_submission_by_importing_the_app():
+    with memory_broker() as broker:
+        token = CHILD_LOADING_MODULE.set("tasks")
+        try:
+            with pytest.raises(ConfigError, match="__main__"):
+                broker.client.submit("seed")
+            broker.client.submit("seed", idempotency_key="once")
+        finally:
+            CHILD_LOADING_MODULE.reset(token)
+        assert len(broker.client.list().tasks) == 1
 
 
 @pytest.mark.parametrize("route", ["submit", "step compensation", "send_with_start"])

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from tq.app.django.caches import borrow_caches
+from tq.app.django.tenants import with_tenants
 
 _ACTIVE_VALUES: Final = (
     ("django.utils.translation", "get_language", "activate"),
@@ -22,7 +23,7 @@ _ACTIVE_VALUES: Final = (
 
 
 def with_django_context(function: Callable[[], Any]) -> Callable[[], Any]:
-    """Wrap a step's function for another thread, so that it has this thread's active values and borrows caches."""
+    """Wrap a step's function for another thread, so that it has this thread's values and tenants and borrows caches."""
     if not _is_configured():
         return function
 
@@ -30,7 +31,7 @@ def with_django_context(function: Callable[[], Any]) -> Callable[[], Any]:
         with borrow_caches():
             return function()
 
-    return with_active_values(call)
+    return with_tenants(with_active_values(call))
 
 
 def with_active_values(function: Callable[[], Any]) -> Callable[[], Any]:

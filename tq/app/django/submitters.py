@@ -14,49 +14,25 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
-from tq.app.django.connections import find_django_connections
 from tq.app.django.shared_connections import find_shared_connections, has_request_tenant
-from tq.app.django.tenants import public_schema
+from tq.app.django.tenants import find_tenants, public_schema
 from tq.client.hook_scope import use_hook_scope
 from tq.util.event_loop import current_loop_library
-from tq.util.warn_once import OnceLogger
-
-_IGNORED_TENANTS: Final = OnceLogger()
 
 
 async def capture_tenant(*, asks_query_thread: bool) -> AbstractContextManager[None]:
     """Return a block in which ``before_submit`` sees the coroutine's own tenant, or else the tenant of its queries."""
     if "django_tenants" not in sys.modules:
         return nullcontext()
-    tenants, can_ask = _find_tenants(), _can_reach_query_thread()
+    tenants, can_ask = find_tenants(), _can_reach_query_thread()
     shared = [each for each in find_shared_connections(if_unknown=can_ask) if hasattr(each, "set_tenant")]
-    doubtful = {
-        each.alias: each.schema_name for each in shared if each.alias in tenants and not has_request_tenant(each)
-    }
-    if doubtful or (not tenants and asks_query_thread and can_ask):
-        tenants = await sys.modules["asgiref.sync"].sync_to_async(_find_tenants)()
-    for alias, ignored in doubtful.items():
-        if (used := tenants[alias][0].schema_name if alias in tenants else public_schema()) != ignored:
-            _IGNORED_TENANTS.warn(
-                alias,
-                "tq: client middleware sees the schema %r of the request's queries, not the schema %r of the "
-                "coroutine's connection, because other requests may share that connection. To submit a task for "
-                'another tenant, use a context variable, as the manual shows in "Django reference".',
-                used,
-                ignored,
-            )
+    # Other requests may share the coroutine's connection, so its tenant may not be this request's.
+    is_doubtful = any(each.alias in tenants and not has_request_tenant(each) for each in shared)
+    if is_doubtful or (not tenants and asks_query_thread and can_ask):
+        tenants = await sys.modules["asgiref.sync"].sync_to_async(find_tenants)()
     return use_hook_scope(partial(_selecting, tenants, shared)) if tenants or shared else nullcontext()
-
-
-def _find_tenants() -> dict[str, tuple[Any, bool]]:
-    """Return the arguments of ``set_tenant`` for each of the caller's connections that has selected a tenant."""
-    return {
-        connection.alias: (connection.tenant, connection.include_public_schema)
-        for connection in find_django_connections()
-        if hasattr(connection, "set_tenant") and connection.schema_name != public_schema()
-    }
 
 
 def _can_reach_query_thread() -> bool:

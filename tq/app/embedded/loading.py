@@ -39,13 +39,8 @@ def _provide(value: object) -> Callable[[], Iterator[object]]:
 
 def _check_resources(app: EmbeddableApp, handlers: Handlers, resources: Mapping[str, Any]) -> None:
     for name in resources.keys() - app.resources.keys():
-        requesters = [handler for handler in handlers if name in handler.resources.values()]
-        if not requesters:
-            get_log().warning(
-                "tq: no task requests the resource %r that `app.embedded()` received. Check its name.", name
-            )
-        for handler in requesters:
-            if handler.executor == "process":
+        for handler in handlers:
+            if name in handler.resources.values() and handler.executor == "process":
                 raise ConfigError(
                     f"task {handler.type} runs in a child process, which cannot share the resource {name!r} of this "
                     f"process. Register a factory with `@app.resource({name!r})`."

@@ -360,9 +360,10 @@ def test_id_goes_to_stderr_if_stdout_fails(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.parametrize("option", ["--deadline", "--expires-in"])
-def test_task_that_can_never_start_warns(option: str) -> None:
-    result = run(FakeClient(), "submit", "-t", "echo", "--delay", "5s", option, "1s")
-    assert "will never start" in result.stderr
+def test_task_that_can_never_start_is_rejected(option: str) -> None:
+    result = run(client := FakeClient(), "submit", "-t", "echo", "--delay", "5s", option, "1s")
+    assert (result.exit_code, client.requests) == (2, [])
+    assert option in result.stderr
     assert run(FakeClient(), "submit", "-t", "echo", "--delay", "5s", option, "6s").stderr == ""
 
 
