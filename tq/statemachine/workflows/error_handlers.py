@@ -1,26 +1,22 @@
 """Gives a recorded workflow's error handler a new task for each failure.
 
-A handler is *released* when its parent fails. Retrying that parent creates the handler's *successor*, a copy that waits
-for the next failure and is a part of the same workflow or group. Running the same task again would reuse its ID, which
-handlers pass to other systems as an idempotency key, and its steps. It may also still be running.
-
-An empty row under ``keys.released_handlers(parent) + handler`` lasts until the parent's retry or the handler's purge.
-It retains the handler as long as the parent (``retention_refs.py``).
+Retrying the parent that has released a handler (``released_handlers.py``) creates the handler's *successor*. That copy
+waits for the next failure, and is a part of the same workflow or group. Running the same task again would reuse its
+steps, and its ID, which handlers pass to other systems as an idempotency key. It may also still be running.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final
 from uuid import UUID
 
 from tq import limits
 from tq.model.enums import FINAL_STATES, RUN_AGAIN_HEADER, RUN_HEADER, State
-from tq.model.task_spec import ON_FAILURE, Spec, encode
+from tq.model.task_spec import Spec, encode
 from tq.model.workflow_parts import PARTS_MAX, PartRole
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.log_formats import RENEWED_HANDLERS_FORMAT
+from tq.statemachine.tasks.submit import submit_unchanged
 from tq.statemachine.tasks.task import Membership, Task
 from tq.statemachine.tasks.transitions import load, must_load, read_spec, save
 from tq.statemachine.workflows import dependency_edges, group, inputs, records
@@ -28,34 +24,9 @@ from tq.statemachine.workflows.edge_rows import read_edges
 from tq.statemachine.workflows.records import Part, Workflow
 from tq.store import keys
 from tq.store.tables import Table
-from tq.store.txn import ReadTxn
 
 HANDLERS_MAX: Final = 1_000  # How many handlers of one parent a retry copies.
 _KEPT_ID_BYTES: Final = 9  # The time, version and variant of a UUIDv7. The time also marks a durable task's children.
-
-
-def record_release(ctx: ApplyContext, task: Task, edges: Iterable[tuple[bytes, int]]) -> None:
-    """Remember that a task has been released by a failure, if it is an error handler."""
-    for parent, condition in edges:
-        if condition == ON_FAILURE and ctx.state_format >= RENEWED_HANDLERS_FORMAT and _handles(ctx.txn, task, parent):
-            ctx.txn.put(Table.KEYS, keys.released_handlers(parent) + task.id, b"")
-
-
-def _handles(txn: ReadTxn, task: Task, parent: bytes) -> bool:
-    """Return whether ``on_failure`` has added the task. An ordinary dependency on a failure is resolved only once."""
-    workflow = records.find_creator(txn, task)
-    if workflow is None or (parent, "") not in inputs.read_inputs(txn, task.id):
-        return False
-    if not records.is_own_part(txn, workflow.id, task.id):
-        return task.member is not None and task.member.is_step
-    parts = records.read_parts_from(txn, workflow.id, records.read_part_number(txn, task.id), 1)
-    return any(part.is_error_handler for part in parts)
-
-
-def list_retaining(txn: ReadTxn, id: bytes) -> list[bytes]:
-    """Return the failed parents whose retry would copy the task ``id``."""
-    failed = [parent for parent, condition in read_edges(txn, id) if condition == ON_FAILURE]
-    return [parent for parent in failed if txn.get(Table.KEYS, keys.released_handlers(parent) + id) is not None]
 
 
 def renew(ctx: ApplyContext, parent: bytes) -> None:
@@ -70,8 +41,6 @@ def renew(ctx: ApplyContext, parent: bytes) -> None:
 
 
 def _create_successor(ctx: ApplyContext, handler: Task) -> None:
-    from tq.statemachine.tasks.submit import submit_unchanged  # That module imports this one through `dependencies`.
-
     # The ID is derived so that a handler that is restored and released again gets no second successor.
     id = handler.id[:_KEPT_ID_BYTES] + blake2b(handler.id, digest_size=limits.ID_BYTES - _KEPT_ID_BYTES).digest()
     workflow = records.find_creator(ctx.txn, handler)

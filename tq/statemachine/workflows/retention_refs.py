@@ -38,7 +38,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load, retention_ms
-from tq.statemachine.workflows import error_handlers, group, inputs
+from tq.statemachine.workflows import group, inputs, released_handlers
 from tq.statemachine.workflows.dependency_edges import read_skip_cause
 from tq.statemachine.workflows.group_record import Group
 from tq.store import keys
@@ -132,7 +132,7 @@ def _direct_referrers(ctx: ApplyContext, item: Task | Group) -> list[bytes]:
         cause = read_skip_cause(txn, item.id)
         referrers += [] if cause is None else [cause.parent]
     if isinstance(item, Task) and item.flags & t.HAS_PARENTS:
-        referrers += error_handlers.list_retaining(txn, item.id)
+        referrers += released_handlers.list_retaining(txn, item.id)
     return referrers
 
 
