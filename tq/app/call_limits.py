@@ -10,6 +10,7 @@ from typing import Any
 import attrs
 
 from tq.app.arguments import Parameters
+from tq.app.key_mistakes import check_computed_key, check_fixed_key
 from tq.app.limit import Limit, about, to_limits
 from tq.client.limit_offers import DeclaredUses, Offer
 from tq.errors import InvalidRequest
@@ -26,6 +27,8 @@ class CallLimits:
         self._owner = owner
         self._parameters = parameters
         self.limits = to_limits(owner, limits)
+        for limit in self.limits:
+            check_fixed_key(f"the key of limit {limit.name}", limit.fixed_key, parameters, is_declared=False)
         self.samples = {use.name: use for use in self.sample_uses()}
         # Only a manifest can make a quota count tasks.
         self._offers = [Offer(limit.name, limit.kind, str(limit.value)) for limit in self.limits if not limit.once]
@@ -79,6 +82,7 @@ class CallLimits:
             if key is None and limit.key_option is not None:
                 continue
             try:
+                check_computed_key(f"the key of limit {limit.name}", limit.key_option, key, parameters)
                 cost = None if limit.cost_option is None else limit.to_units("cost", evaluate(limit.cost_option))
                 bound.append(
                     attrs.evolve(limit, cost_option=cost, key_option=None if key is None else limit.to_key(key))

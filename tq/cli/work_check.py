@@ -17,11 +17,6 @@ _TEXTS: Final = {
         "include the delay, so raise the limit. See `tq explain {ids[0]}`"
     ),
     "expired": "A task of type {name} expired {age} ago, before a worker started it. See `tq explain {ids[0]}`",
-    "key_collision": (
-        "A submission of {name} was dropped {age} ago, "
-        "because task {ids[0]} of type {holder_type} held its unique key. All task types share unique keys. "
-        "Unless this is intended, give each type's keys a prefix"
-    ),
     "shared_key": (
         "The unfinished tasks {ids[0]} ({name}) and {ids[1]} have the same unique key, which a manual retry does not "
         "check. If only one may run, cancel the other with `tq cancel ID`"

@@ -7,7 +7,7 @@ from typing import Any, Literal, TypedDict
 
 from tq import limits
 from tq.client.ids import to_text
-from tq.client.validation import Moment, absolute_ms, check_text, check_texts, to_bounded_milli
+from tq.client.validation import Moment, absolute_ms, check_label, check_text, check_texts, to_bounded_milli
 from tq.errors import InvalidRequest
 from tq.model.enums import EVENT_KINDS
 from tq.protocol.event_filter import EventFilter
@@ -88,7 +88,7 @@ def encode_event_filters(filters: EventFilters) -> EventFilter | None:
         if kind_name not in EVENT_KINDS:
             raise InvalidRequest.of("kind", kind_name, f"must be one of {', '.join(EVENT_KINDS)}")
     event_filter = EventFilter(
-        None if queue is None else check_text("queue", queue),
+        None if queue is None else check_label("queue", queue),
         None if type_ is None else check_text("type", type_),
         frozenset(map(EVENT_KINDS.index, kinds)),
     )
@@ -118,7 +118,7 @@ def encode_filters(clock: Clock, filters: Filters) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for name in _STRING_FILTERS:
         if filters.get(name) is not None:
-            values[name] = check_text(name, filters.get(name))
+            values[name] = check_label(name, filters.get(name))
     state, error = filters.get("state"), filters.get("error")
     worker: Any = filters.get("worker")
     if state is not None:

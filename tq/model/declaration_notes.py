@@ -19,5 +19,4 @@ class DeclarationNote(TypedDict):
     used: NotRequired[int]
     maximum: NotRequired[int]
     ids: NotRequired[list[bytes]]
-    holder_type: NotRequired[str]
     schedule: NotRequired[str]

@@ -66,6 +66,9 @@ def suggest_fixes(
             return [Suggestion("a snooze uses no attempt, so it repeats until the cause of this error is gone")]
         case "dead" | "cancelled" if facts.get("is_undone"):
             return _suggest_for_undos(facts)
+        case _ if facts.get("is_overtaken"):
+            advice = "if the task may run after the later tasks with its order key, retry it out of order"
+            return [Suggestion(advice, command("tq retry --out-of-order {}", facts["id"]))]
         # The error is stored in the step history, so every retry would raise it again.
         case "dead" if facts.get("is_error_replayed"):
             return [

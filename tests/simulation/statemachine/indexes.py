@@ -15,9 +15,10 @@ from tests.simulation.statemachine.model_groups import NO_FAILURE
 from tq import limits
 from tq.model import cbor
 from tq.model.enums import FINAL_STATES, SUSPENDED_REASONS, State
-from tq.statemachine.attempts import checkpoint, history, values
+from tq.statemachine.attempts import checkpoint, history, overrun_record, values
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import mailbox, pause_record, step_log
+from tq.statemachine.limits import overtaking
 from tq.statemachine.queues import queue_settings
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
@@ -193,6 +194,16 @@ def check(txn: ReadTxn, ids: set[bytes], tombstones: set[bytes]) -> None:
     assert not any(tasks[id].state in FINAL_STATES for id in checkpointed_ids), "a checkpoint outlived its task"
     withdrawn = {key[-16:] for key, _ in scan(txn, Table.KEYS, keys.withdrawn())}
     assert all(id in ids or group.read(txn, id) for id in withdrawn), "a withdrawal outlived its task"
+    ranks = dict(scan(txn, Table.KEYS, keys.order_rank()))
+    assert {key[-16:] for key in ranks} <= ids, "a rank outlived its task"
+    ranked = {key[-16:]: keys.unpack_u64(row[:8]) for key, row in scan(txn, Table.KEYS, keys.order_progress())}
+    assert ranked == Counter(row[:16] for row in ranks.values()), "ranked tasks of order keys"
+    holds = {
+        keys.overrun_hold(resource, each.session, each.fence)
+        for each in overrun_record.read_all(txn)
+        for resource in each.resources
+    }
+    assert {key for key, _ in scan(txn, Table.KEYS, keys.overrun_holds())} == holds, "resources of overruns"
     _check_counts(txn, tasks)
     _check_names(txn, tasks)
 
@@ -236,6 +247,8 @@ def _check_counts(txn: ReadTxn, tasks: dict[bytes, t.Task]) -> None:
             expected[keys.count_ready(*inputs.queue_and_lane(txn, task))] += 1
         if task.state in FINAL_STATES and task.state is not State.DEAD and not task.flags & t.OWN_RETENTION:
             expected[keys.COUNT_FINISHED] += 1
+    for overrun in overrun_record.read_all(txn):
+        expected.update([keys.count_overruns(keys.unpack_queue(id)) for id in overrun.ids_of(overrun_record.QUEUE)])
     expected[keys.COUNT_GROUPS] = sum(key[:1] == b"g" for key, _ in read_table(txn, Table.KEYS))
     expected[keys.COUNT_PLAN_BYTES] = sum(plan.size for plan in plans.read_all(txn) if not plan.is_committed)
     expected[keys.COUNT_FINISHED_BYTES] = _check_size_limit(txn)
@@ -275,6 +288,11 @@ def check_order(txn: ReadTxn, model: Model) -> None:
     assert stopping == {id for key in named for id in model.holders(key, cancelling=True)}, "stopping holders"
     cleaning = {key[keys.UNIQUE_HOLDER_ID] for key, _ in read_table(txn, Table.KEYS) if key[:2] == b"jy"}
     assert cleaning <= {id for id, task in model.tasks.items() if task.reason == "cleanup"}, "cleaning holders"
+    overruns = {(each.session, each.fence): bool(each.resources) for each in overrun_record.read_all(txn)}
+    assert overruns == dict.fromkeys(model.overruns.ended_early, False) | dict.fromkeys(model.overruns.by_attempt, True)
+    for id, task in model.tasks.items():
+        if task.state in FINAL_STATES:
+            assert overtaking.is_overtaken(txn, id) == model.key_limits.is_overtaken(task), "overtaken tasks"
     updated = {key[2:] for key, _ in read_table(txn, Table.KEYS) if key[:2] == b"jt"}
     assert updated <= model.tasks.keys(), "start times of purged tasks"
     idempotency_keys = {key: id for key, id in read_table(txn, Table.KEYS) if key[:1] == b"i"}

@@ -86,5 +86,5 @@ class Batches:
 
 
 def _size_max(task: Task, size: int) -> int:
-    has_key = task.spec.order_key is not None or keys_of(task.spec) or any(use.key for use in needs_of(task))
+    has_key = keys_of(task.spec) or any(use.key for use in needs_of(task))
     return 1 if has_key or waits_for_step(task) else min(size, task.batch_max or size)

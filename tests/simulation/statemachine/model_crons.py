@@ -134,7 +134,8 @@ class Crons:
         return error if isinstance(error, TqError) else from_wire(error)
 
     def unfinished_runs(self, cron: dict[str, Any]) -> list[bytes]:
-        return [id for id in cron["live"] if id in self.model.tasks and self.model.tasks[id].state not in FINAL_STATES]
+        tasks, overrunning = self.model.tasks, {overrun.spec.id for overrun in self.model.overruns}
+        return [id for id in cron["live"] if id in tasks and (tasks[id].state not in FINAL_STATES or id in overrunning)]
 
     def run(self, command: c.CronRun) -> Any:
         def do(cron: dict[str, Any]) -> TqError | None:
@@ -168,12 +169,12 @@ class Crons:
             tasks = [self.model.tasks[id] for id in behind]
             is_queued = any(
                 t.state is State.WAITING and t.reason not in ("asleep", "diverged", "cleanup") for t in tasks
-            )
+            ) or any(t.successor_wait and not t.fence for t in tasks)
             if overlap == "skip" or is_queued:
                 cron["skipped"] += 1
                 return "skipped"
             if overlap == "cancel":
-                for id in behind:
+                for id in [t.id for t in tasks if t.state not in FINAL_STATES]:
                     self.model.withdraw(id, limits.CANCEL_GRACE_MS_DEFAULT)
                 behind = self.unfinished_runs(cron)
         error = self.submit(command.name, cron, command.id, command.time, behind)

@@ -39,7 +39,9 @@ def find_waiters(model: Model, task: Task, *, is_certain: bool = False) -> set[b
 def _blockers(model: Model, id: bytes) -> set[bytes]:
     """Return the items that must finish before this task or group can."""
     holder = model.key_limits.order_key_holder(model.tasks[id]) if id in model.tasks else None
-    return _awaited(model, id) | (set() if holder is None else {holder.id})
+    task = model.tasks.get(id)
+    cleaning = model.waits.cleaning_holders(task) if task is not None and task.successor_wait else []
+    return _awaited(model, id) | set(cleaning) | (set() if holder is None else {holder.id})
 
 
 def _awaited(model: Model, id: bytes) -> set[bytes]:

@@ -267,6 +267,8 @@ class Groups:
         item = self.model.edges.item(self.original_of(id))
         if item is None or (item.is_withdrawn and item.state is not State.COMPLETED and not is_named):
             return True
+        if not isinstance(item, Group) and self.model.is_left_behind(item):
+            return True
         if isinstance(item, Group):
             is_changing = item.retries or (item.cancelled and item.state is State.RUNNING)
             failed = [member.id for member in item.rows if _is_failure(*self.state_of(member))]

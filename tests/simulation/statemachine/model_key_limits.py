@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from tests.simulation.statemachine.model_rates import Bucket
 from tq import limits
-from tq.model.enums import FINAL_STATES, State
+from tq.model.enums import FINAL_STATES, STEP_HEADER, State
 from tq.model.rates import Rate, parse
 from tq.model.task_spec import Spec
 from tq.store import keys
@@ -25,6 +25,7 @@ class KeyLimits:
         self.buckets: dict[Key, Bucket] = {}
         self.discarded: set[Key] = set()  # The configured keys that the store lacks. The harness supplies them.
         self.timed: dict[str, tuple[bytes, int]] = {}  # Timed unique key -> (first task, expiry time)
+        self.timed_types: dict[str, str] = {}  # Timed unique key -> type of its first task
         self.unique_timers: set[tuple[int, bytes]] = set()
         self.waiting: dict[object, tuple[bytes, int]] = {}  # Debounce key -> (waiting task, first submission time)
         self.replaced: dict[bytes, bytes] = {}  # Replaced task -> first task of its debounce chain
@@ -37,15 +38,17 @@ class KeyLimits:
         return self.holds_order_key(task) and all(self.is_open(key) for key in keys_of(task.spec))
 
     def holds_order_key(self, task: Task) -> bool:
-        return task.spec.order_key is None or self.order_key_holder(task) is task
+        if order_key_of(task.spec) is None:
+            return True
+        return self.order_key_holder(task) is task and not self.model.overruns.holds_order_key(task.spec)
 
     def order_key_holder(self, task: Task) -> Task | None:
-        if task.spec.order_key is None:
+        if order_key_of(task.spec) is None:
             return None
         queued = [
             other
             for other in self.model.tasks.values()
-            if (other.spec.order_key, other.spec.queue) == (task.spec.order_key, task.spec.queue)
+            if order_key_of(other.spec) == order_key_of(task.spec)
             and other.order_position is not None
             and other.borrows_key == task.borrows_key
         ]
@@ -56,6 +59,7 @@ class KeyLimits:
         settings = self.model.settings(queue)
         if kind == "slots":
             running = [t for t in self.model.tasks.values() if t.state is State.RUNNING and key in keys_of(t.spec)]
+            running += [overrun for overrun in self.model.overruns if key in keys_of(overrun.spec)]
             return len(running) < int(self.configured.get(key) or settings.get("key_concurrency") or 1)
         rate = self.rate(key)
         return rate is None or self.bucket(key).free(self.model.time, rate) > 0
@@ -90,6 +94,7 @@ class KeyLimits:
         if spec.unique is not None and spec.unique_ms is not None:
             until = self.model.time + spec.unique_ms
             self.timed[spec.unique[0]] = (spec.id, until)
+            self.timed_types[spec.unique[0]] = spec.type
             self.unique_timers.add((until, keys.hash_key(spec.unique[0])[:16]))
 
     # ---- debounce ----------------------------------------------------------------------------------
@@ -105,18 +110,59 @@ class KeyLimits:
         """Make ``spec`` the waiting task for its debounce key, and return the ID that it replaces, if any."""
         former, since = self.waiting.get(debounce_key(spec), (None, self.model.time))
         self.waiting[debounce_key(spec)] = (spec.id, since)
-        if former is not None:
-            self.chains[former] = self.chains.get(former, former)
-            self.chains[spec.id] = self.replaced[former] = self.chains[former]
-            self.chain_ends[self.chains[former]] = spec.id
+        if former is None:
+            self.chains.pop(spec.id, None)
+        else:
+            self._link(former, spec.id, self.chains.get(former, former))
         return former
+
+    def _link(self, former: bytes, successor: bytes, chain: bytes) -> None:
+        self.chains[successor] = self.replaced[former] = chain
+        self.chain_ends[chain] = successor
+
+    def on_backoff(self, task: Task) -> None:
+        """Let a newer debounced task replace one that has failed, now or when it arrives."""
+        model, spec = self.model, task.spec
+        if spec.debounce is None or task.checkpoint is not None or task.step_log:
+            return
+        if debounce_key(spec) not in self.waiting:
+            self.replace_previous(spec)
+            return
+        holder, _since = self.waiting[debounce_key(spec)]
+        if model.groups.group_of(task.id) is None and model.tasks[holder].created >= task.created:
+            self._link(task.id, holder, self.chains.get(holder, task.id))
+            model.inputs.inherit(holder, task.id)
+            model.to_final(task, State.CANCELLED, "replaced")
 
     def release_debounce_key(self, task: Task) -> None:
         if task.spec.debounce is not None and self.waiting.get(debounce_key(task.spec), (b"",))[0] == task.spec.id:
             del self.waiting[debounce_key(task.spec)]
 
     def find_replacement(self, id: bytes) -> bytes:
-        return self.chain_ends[self.replaced[id]] if id in self.replaced else id
+        return self.find_replacement(self.chain_ends[self.replaced[id]]) if id in self.replaced else id
+
+    # ---- overtaking --------------------------------------------------------------------------------
+
+    def on_end(self, task: Task, state: State, reason: str | None) -> None:
+        """Rank a task that fails, or let one that completes overtake the earlier ones."""
+        if order_key_of(task.spec) is None or task.order_position is None or task.borrows_key:
+            return
+        rank = task.order_rank or task.order_position
+        if state is State.COMPLETED:
+            task.order_rank = None
+            for other in self._with_same_key(task):
+                other.is_overtaken |= other.order_rank is not None and other.order_rank < rank
+        elif reason != "replaced" and not (task.spec.depends_on and STEP_HEADER in dict(task.spec.headers)):
+            task.order_rank = rank
+
+    def is_overtaken(self, task: Task) -> bool:
+        queued = [each for each in self._with_same_key(task) if each.order_position and not each.borrows_key]
+        return task.order_rank is not None and (
+            task.is_overtaken or any((each.order_rank or each.order_position) > task.order_rank for each in queued)
+        )
+
+    def _with_same_key(self, task: Task) -> list[Task]:
+        return [other for other in self.model.tasks.values() if order_key_of(other.spec) == order_key_of(task.spec)]
 
     # ---- task transitions --------------------------------------------------------------------------
 
@@ -126,8 +172,7 @@ class KeyLimits:
                 self._configure_key(key, number)
 
     def pending(self, task: Task) -> None:
-        may_have_waited = task.spec.order_key and task.spec.unique and task.spec.unique_ms is None
-        if task.order_position is None or may_have_waited:
+        if task.order_position is None or order_key_of(task.spec):
             task.order_position = task.order_position or (self.model.index, self.model.ordinal)
             for key, number in limits_of(task.spec):
                 if number and not self.configured.get(key):
@@ -171,7 +216,8 @@ class KeyLimits:
                 for task in self.model.tasks.values()
                 if task.state not in FINAL_STATES and key in keys_of(task.spec)
             ]
-            is_busy = any(
+            is_overrun = key[0] == "slots" and any(key in keys_of(each.spec) for each in self.model.overruns)
+            is_busy = is_overrun or any(
                 (task.state is State.PENDING and self.holds_order_key(task))
                 or (task.state is State.RUNNING and key[0] == "slots")
                 for task in tasks
@@ -195,6 +241,13 @@ def limits_of(spec: Spec) -> list[tuple[Key, int | str]]:
 
 def keys_of(spec: Spec) -> tuple[Key, ...]:
     return tuple([key for key, _ in limits_of(spec)])
+
+
+def order_key_of(spec: Spec) -> object:
+    """Return what the tasks that run in order share, or None."""
+    if spec.order_key is not None:
+        return spec.queue, spec.order_key
+    return None if spec.debounce is None else debounce_key(spec)
 
 
 def debounce_key(spec: Spec) -> object:

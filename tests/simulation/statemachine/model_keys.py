@@ -13,6 +13,8 @@ AUDITED_COMMANDS = {
     c.QueueSet: "queue.set",
     c.Retry: "tasks.retry",
     c.RetryAlone: "tasks.retry",
+    c.RetryOutOfOrder: "tasks.retry",
+    c.JobOutOfOrder: "by its verb",
     c.Resolve: "tasks.resolve",
     c.SessionDrain: "worker.drain",
     c.Purge: "tasks.purge",

@@ -115,7 +115,7 @@ class NamedLimits:
         return definition is not None and definition.is_retired and (own is None or own.kind != definition.kind)
 
     def running(self, id: LimitId) -> int:
-        charges = [charge for one in self._tasks() for charge in one.limits.charges.values() if charge.time is not None]
+        charges = [charge for charge in self._all_charges() if charge.time is not None]
         return sum(use[:2] == id for charge in charges for use in charge.uses)
 
     def waiting(self, id: LimitId) -> int:
@@ -132,7 +132,7 @@ class NamedLimits:
         return max(held, account.debt - earned(value, time - account.time))
 
     def prefetched(self, id: LimitId) -> int:
-        charges = [charge for one in self._tasks() for charge in one.limits.charges.values() if charge.is_prefetched]
+        charges = [charge for charge in self._all_charges() if charge.is_prefetched]
         return sum(use.cost for charge in charges for use in charge.uses if use[:2] == id)
 
     def may_prefetch(self, task: Task) -> bool:
@@ -206,7 +206,7 @@ class NamedLimits:
                 del self.accounts[id]
 
     def _running_with_keys(self, id: LimitId) -> int:
-        charges = [charge for one in self._tasks() for charge in one.limits.charges.values() if charge.time is not None]
+        charges = [charge for charge in self._all_charges() if charge.time is not None]
         return sum(id in (use[:2], (use.name, None)) for charge in charges for use in charge.uses)
 
     # ---- charges -----------------------------------------------------------------------------------
@@ -234,12 +234,29 @@ class NamedLimits:
 
     def _end(self, task: Task, number: int, used: dict[str, int] | None) -> None:
         """End a charge or request. ``used`` replaces estimates, and None refunds everything."""
-        charge, now = task.limits.charges[number], self.model.time
+        self.give_back(task.limits.charges, number, used)
+
+    def keep_slots(self, task: Task) -> list[Charge]:
+        """Remove and return the task's charges that occupy a slot."""
+        charges = {} if task.limits is None else task.limits.charges
+        slots = {name for name, definition in self.definitions.items() if definition.kind == LimitKind.CONCURRENCY}
+        return [
+            charges.pop(number)
+            for number, charge in sorted(charges.items())
+            if charge.time is not None and any(use.name in slots for use in charge.uses)
+        ]
+
+    def _all_charges(self) -> list[Charge]:
+        kept = [charge for overrun in self.model.overruns for charge in overrun.charges]
+        return kept + [charge for one in self._tasks() for charge in one.limits.charges.values()]
+
+    def give_back(self, charges: dict[int, Charge] | list[Charge], number: int, used: dict[str, int] | None) -> None:
+        charge, now = charges[number], self.model.time
         for name, key, units in charge.uses if charge.is_prefetched else ():  # A rate pays it off only from now on.
             account, value = self.account((name, key)), self.value((name, key))
             if units and value is not None and value.kind is LimitKind.RATE:
                 account.debt, account.time = self.debt((name, key), now), now
-        del task.limits.charges[number]
+        del charges[number]
         for name, key, units in charge.uses if charge.time is not None else ():
             self.changed_at[name] = now
             value = self.value((name, key))

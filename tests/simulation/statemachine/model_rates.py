@@ -51,7 +51,12 @@ class QueueLimits:
         free = UNLIMITED
         if "concurrency" in settings:
             running = [t for t in self.model.tasks.values() if t.state is State.RUNNING and t.spec.queue == queue]
-            free = max(0, settings["concurrency"] - len(running))
+            free = max(
+                0,
+                settings["concurrency"]
+                - len(running)
+                - sum(each.is_in_queue and each.spec.queue == queue for each in self.model.overruns),
+            )
         if "rate" in settings:
             free = min(free, self.bucket(queue).free(self.model.time, parse("rate", settings["rate"])))
         return free

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from tests.simulation.statemachine.model_records import is_handed_over, referenced_ids
-from tq.model.enums import FINAL_STATES, State
+from tq.model.enums import FINAL_STATES, State, SubmitOutcome
 from tq.model.task_spec import Spec
 
 if TYPE_CHECKING:
@@ -45,6 +45,10 @@ class References:
             for id, item in zip(ids, response[0] + response[1] if command.groups else response, strict=True):
                 if id and id not in inner and (item == 0 or item[3] is None):
                     self._refer_from(command.parent, (item and item[2]) or id)
+            task_items = response[0] if command.groups else response
+            self.model.waits.wake_successors(
+                [item[2] for item in task_items if item and item[0] == SubmitOutcome.CREATED]
+            )
         return response
 
     def on_signal(self, command, response):

@@ -60,6 +60,6 @@ def run_again(model: Model, command: c.RunAgain) -> Any:
     for _time, row in task.step_log:
         model.references.on_step(task, row)
     model.undos.transfer(old, task, rows)
-    if task.state is State.SCHEDULED and not model.waits.has_predecessor(task):
+    if task.state is State.SCHEDULED and not model.waits.find_predecessor(task):
         model.to_pending(task)
     return model.run_once(command.id, "again", lambda: task.state)

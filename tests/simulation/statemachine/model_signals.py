@@ -47,6 +47,8 @@ class Signals:
         id = address if isinstance(address, bytes) else self._holder(address)
         if id is None and start is None:
             id = min(model.holders(address, cancelling=True), default=None)
+        if id is not None and start is not None and model.has_other_type(id, spec):
+            return Conflict("")
         has_started = id is None and start is not None
         if has_started:
             id = Conflict("") if command.queue not in ("", spec.queue) else self._submit(start)
@@ -74,6 +76,8 @@ class Signals:
         if not unread:
             return
         holder = self._holder(parse(unread[0].start).unique[0])
+        if holder and self.model.has_other_type(holder, parse(unread[0].start)):
+            return
         id = holder or self._submit(unread[0].start)
         receiver = None if isinstance(id, TqError) else self.model.tasks.get(id)
         if receiver is None or not _can_receive(receiver) or (holder and receiver.spec.queue != task.spec.queue):

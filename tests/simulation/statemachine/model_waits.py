@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from tests.simulation.statemachine.model_deadlocks import would_deadlock
+from tests.simulation.statemachine.model_key_limits import order_key_of
 from tests.simulation.statemachine.model_named_limits import waits_for_step
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound
-from tq.model.enums import FAIL, FINAL_STATES, SettleOutcome, State, SubmitOutcome
+from tq.model.enums import FAIL, FINAL_STATES, STEP_HEADER, SettleOutcome, State, SubmitOutcome
 from tq.model.task_spec import Spec, parse
 from tq.statemachine import commands as c
 
@@ -110,21 +111,55 @@ class Waits:
     def has_children_to_restart(self, task: Task) -> bool:
         return any(self._is_stopping(id) or self._is_cancelled(id) for id in task.cancelled_children)
 
-    def has_predecessor(self, task: Task) -> bool:
+    def find_predecessor(self, task: Task) -> bytes | None:
         spec = task.spec
-        return bool(spec.unique and spec.unique_ms is None and self.model.holders(spec.unique[0], cancelling=True))
+        has_key = spec.unique and spec.unique_ms is None
+        earlier = [*self.model.holders(spec.unique[0], cancelling=True), *self._cleaning(task)] if has_key else []
+        return next(iter(earlier), None) or self.model.overruns.find_predecessor(spec)
+
+    def _cleaning(self, task: Task) -> list[bytes]:
+        """Return the earlier holders of the task's key that are cleaning up, unless the task is part of a cleanup."""
+        owners = [task, *[each for each in self.model.tasks.values() if task.id in each.references]]
+        is_cleanup_work = any(STEP_HEADER in dict(each.spec.headers) for each in owners)
+        return [
+            id
+            for id in self.cleaning_holders(task)
+            if not is_cleanup_work or self.model.tasks[id].spec.type == task.spec.type
+        ]
+
+    def cleaning_holders(self, task: Task) -> list[bytes]:
+        def key_of(each: Task) -> str | None:
+            return each.spec.unique[0] if each.spec.unique and each.spec.unique_ms is None else None
+
+        tasks = self.model.tasks.values() if key_of(task) else ()
+        return [each.id for each in tasks if each.reason == "cleanup" and key_of(each) == key_of(task)]
 
     def wait_for_predecessor(self, task: Task, due: int) -> bool:
-        """Postpone a task and its time limits while an earlier holder of its key is stopping. Return whether it is."""
-        if not self.has_predecessor(task):
+        """Postpone a task and its time limits while it has a predecessor. Return whether it has one."""
+        task.successor_wait = None
+        if (predecessor := self.find_predecessor(task)) is None:
             return False
-        self._join_order(task)
-        self.model.to_scheduled(task, self.model.time + 250)
-        task.expires, task.deadline = (limit and limit + task.due - due for limit in (task.expires, task.deadline))
+        self.join_order(task)
+        self.model.to_scheduled(task, self.model.time + limits.HOUR_MS)
+        task.successor_wait = "own" if predecessor == task.id else "other"
+        if predecessor != task.id:
+            task.expires, task.deadline = (limit and limit + task.due - due for limit in (task.expires, task.deadline))
         return True
 
-    def _join_order(self, task: Task) -> None:
-        if task.spec.order_key is not None and task.order_position is None:
+    def end_successor_wait(self, task: Task) -> None:
+        if task.successor_wait == "other":
+            unused = max(0, task.due - self.model.time)
+            task.expires, task.deadline = (limit and limit - unused for limit in (task.expires, task.deadline))
+        task.successor_wait = None
+
+    def wake_successors(self, ids: list[bytes]) -> None:
+        for task in filter(None, map(self.model.tasks.get, ids)):
+            if task.successor_wait and task.due > self.model.time:
+                self.end_successor_wait(task)
+                task.due = self.model.time
+
+    def join_order(self, task: Task) -> None:
+        if order_key_of(task.spec) is not None and task.order_position is None:
             task.order_position = (self.model.index, self.model.ordinal)
             self.model.ordinal += 1
 
@@ -132,8 +167,8 @@ class Waits:
         """Restart the children that were cancelled with the task, and then make it pending."""
         if self.wait_for_predecessor(task, task.due):
             return
-        if task.cancelled_children and task.spec.order_key is not None:
-            self._join_order(task)
+        if task.cancelled_children and order_key_of(task.spec) is not None:
+            self.join_order(task)
             if not self.model.key_limits.holds_order_key(task):
                 task.due = self.model.time + 1_000
                 return

@@ -483,7 +483,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         operation=st.sampled_from(OPERATIONS),
         named=some_ids,
         delay=st.sampled_from([0, 0, 5_000]),
-        kind=st.sampled_from([c.Purge, c.Retry, c.Retry, c.RetryAlone]),
+        kind=st.sampled_from([c.Purge, c.Retry, c.Retry, c.RetryAlone, c.RetryOutOfOrder]),
         alone=st.booleans(),
     )
     def retry_or_purge(self, operation: bytes, named: list[bytes], delay: int, kind: Any, alone: bool) -> None:

@@ -5,12 +5,14 @@ from uuid import UUID
 
 import pytest
 
-from tq import App, Conflict, Debounce, InvalidRequest, TaskSpec, Unique, group
+from tq import App, ConfigError, Conflict, Debounce, InvalidRequest, TaskSpec, TqError, Unique, group
 from tq.client.specs import encode
+from tq.model.task_spec import parse
 from tq.testing import memory_broker
 
 Plan = enum.IntEnum("Plan", ["FREE"])
 Tier = enum.Enum("Tier", {"GOLD": "gold"}, type=str)
+Level = enum.StrEnum("Level", {"GOLD": "gold"})
 ID = "0190c5f2-7b1e-7c3a-9d4e-5f6a7b8c9d0e"
 KEYS = [(7, "7"), (0, "0"), (Plan.FREE, "1"), (UUID(ID), ID)]
 COMPUTED = ["unique", "order_key", "concurrency_key", "rate_key", "fair_key"]
@@ -75,16 +77,96 @@ def test_requests_find_what_the_other_form_has_created(key, text):
         assert [each.key for each in client.limits("slots", key=key)[0].keys] == [text]
 
 
-def test_signals_and_limit_overrides_use_the_value_of_a_string_enum():
-    with memory_broker() as broker, app.use(broker.client):
-        client, held = broker.client, listen.options(unique="gold").submit()
-        assert app.signal(Tier.GOLD, int).name == "gold"
-        sent = [client.signal(Unique(each), each, idempotency_key=each) for each in (Tier.GOLD, "gold")]
-        assert [(each.id, each.is_new) for each in sent] == [(held.id, True), (held.id, False)]
+LABELS = {
+    **{name: build for name, build in SPECS.items() if name != "spec limits"},
+    "queue": lambda text: work.options(queue=text).spec(),
+    "tag": lambda text: work.options(tags=[text]).spec(),
+    "computed tag": lambda text: work.options(tags=lambda: [text]).spec(),
+    "header name": lambda text: work.options(headers={text: "x"}).spec(),
+    "header value": lambda text: work.options(headers={"x": text}).spec(),
+    "spec queue": lambda text: TaskSpec("a", queue=text),
+    "spec tag": lambda text: TaskSpec("a", tags=[text]),
+    "spec header": lambda text: TaskSpec("a", headers={"x": text}),
+}
 
-        client.set_limit("slots", concurrency=1)
-        client.set_limit("slots", concurrency=5, key=Tier.GOLD)
-        assert [each.key for each in client.limits("slots", key=Tier.GOLD)[0].keys] == ["gold"]
+
+@pytest.mark.parametrize("build", LABELS.values(), ids=LABELS)
+def test_string_enum_is_rejected_unless_it_prints_as_its_value(build):
+    assert parse(encode(build(Level.GOLD), bytes(16))) == parse(encode(build("gold"), bytes(16)))
+    with pytest.raises(InvalidRequest, match=r"Tier\.GOLD\.value.*str\(Tier\.GOLD\)"):
+        encode(build(Tier.GOLD), bytes(16))
+
+
+REQUESTS = {
+    "signal target": lambda client, key: poke.send(Unique(key), 1),
+    "signal key": lambda client, key: client.signal(ID, "poke", idempotency_key=key),
+    "workflow key": lambda client, key: group([work.task(1), work.task(2)]).submit(idempotency_key=key),
+    "once": lambda client, key: client.once(key),
+    "override": lambda client, key: client.set_limit("slots", concurrency=5, key=key),
+    "promise": lambda client, key: approval.handle(key=key),
+    "filter": lambda client, key: client.retry_where(queue=key),
+    "declaration": lambda client, key: App().task(queue=key)(work.function),
+}
+
+
+@pytest.mark.parametrize("request_", REQUESTS.values(), ids=REQUESTS)
+def test_request_rejects_a_string_enum(request_):
+    with memory_broker() as broker, app.use(broker.client), pytest.raises(TqError, match=r"Tier\.GOLD\.value"):
+        request_(broker.client, Tier.GOLD)
+
+
+def test_signal_name_is_the_value_of_a_string_enum():
+    with memory_broker() as broker, app.use(broker.client):
+        held = listen.submit()
+        assert app.signal(Tier.GOLD, int).name == "gold"
+        sent = [broker.client.signal(held.id, each, idempotency_key="k") for each in (Tier.GOLD, "gold")]
+        assert [each.is_new for each in sent] == [True, False]
+
+
+TEMPLATES = ["order-{n}", "{n:05}", "{n!r}", "{n.id}", "{n[id]}", "${n}", "{{ n }}", "%(n)s"]
+FIXED_KEYS = {
+    **{name: lambda key, name=name: {name: key} for name in COMPUTED},
+    "Unique": lambda key: {"unique": Unique(key, seconds=5)},
+    "Debounce": lambda key: {"unique": Debounce(key, 5)},
+    "per": lambda key: {"limits": [slots.per(key)]},
+}
+
+
+@pytest.mark.parametrize("options", FIXED_KEYS.values(), ids=FIXED_KEYS)
+@pytest.mark.parametrize("key", TEMPLATES)
+def test_template_is_rejected(options, key):
+    for build in (lambda: App().task(**options(key))(work.function), lambda: work.options(**options(key))):
+        with pytest.raises((InvalidRequest, ConfigError), match="template"):
+            build()
+
+
+@pytest.mark.parametrize("key", ["order-{}", "{0}", "{args[0]}", "{kwargs[n]}"])
+def test_positional_template_is_rejected_only_in_a_declaration(key):
+    with pytest.raises((InvalidRequest, ConfigError), match="template"):
+        App().task(unique=key)(work.function)
+    assert work.options(unique=key).spec().unique == key
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"idempotency_key": "order-{n}"},
+        {"order_key": lambda: "order-{n}"},
+        {"unique": lambda: Debounce("order-{n}", 5)},
+        {"limits": [slots.per(lambda: "order-{n}")]},
+    ],
+    ids=lambda options: next(iter(options)),
+)
+def test_missing_f_prefix_is_rejected(options):
+    with pytest.raises(InvalidRequest, match="template"):
+        work.options(**options).spec()
+
+
+def test_other_braces_are_part_of_the_key():
+    own = App()
+    render = own.task(name="render", unique=lambda text: text, order_key="{cache}:1")(lambda text: text)
+    spec = render.spec("Hello, {text}")
+    assert (spec.unique, spec.order_key) == ("Hello, {text}", "{cache}:1")
 
 
 def test_signal_name_is_not_a_key():

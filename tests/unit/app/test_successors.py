@@ -27,11 +27,11 @@ def test_successor_starts_when_its_predecessor_has_stopped(options):
         assert 0 <= shop.started_s["new"] - shop.stopped_s["old"] < 0.5
 
 
-def test_successor_waits_at_most_for_the_grace_period():
+def test_successor_waits_for_a_handler_that_outlasts_the_grace_period():
     with Shop().running() as shop:
         start_and_cancel(shop, shop.call("old", stop_s=14, unique="k"))
         assert shop.call("new", unique="k").result() == "new"
-        assert 11 <= shop.started_s["new"] < 11.5
+        assert 15 <= shop.started_s["new"] < 15.5
 
 
 def test_successor_keeps_its_position_under_an_order_key():

@@ -26,6 +26,7 @@ TEMPLATES = {name: text for name, text in vars(stored_text).items() if isinstanc
 FIELDS = {
     "id": "a" * 32,
     "holder": "b" * 32,
+    "holder_type": "'ship'",
     "key": "'ana'",
     "on": "success",
     "state": "pending",
@@ -34,6 +35,7 @@ FIELDS = {
     "cycle": "A → B → A",
     "target": "a" * 32,
     "timeout": "1 s",
+    "type": "'bill'",
 }
 
 

@@ -6,7 +6,6 @@ import logging
 import pytest
 
 from tq import App, Retry, current, sleep, step
-from tq.broker.leader.services.log_dropped_work import KEY_COLLISION_EVENT
 from tq.testing import cluster, inline, memory_broker
 from tq.testing.warning_log import UNSERVED_EVENT
 from tq.worker.attempts.missing_options import MISSING_OPTIONS_EVENT
@@ -46,17 +45,6 @@ def test_submission_without_the_declared_options_is_shown(shown):
     with inline(app) as broker:
         broker.client.submit("work", b"{}", content_type="application/json")
     assert shown() == [MISSING_OPTIONS_EVENT]
-
-
-def test_collision_of_unique_keys_is_shown(shown):
-    app = App()
-    tasks = [declare(app, name, unique="ada", delay=5) for name in ("digest", "reindex")]
-    with memory_broker() as broker:
-        broker.run(app)
-        for task in tasks:
-            task.submit()
-        broker.advance(2 * DAY)
-    assert shown() == [KEY_COLLISION_EVENT]
 
 
 def test_task_outside_its_declared_queue_is_shown(shown):

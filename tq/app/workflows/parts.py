@@ -14,6 +14,7 @@ from tq.client.ids import to_bytes
 from tq.client.models import Submitted
 from tq.client.operations.outbox import current_outbox
 from tq.client.parent_task import Placement, Upload
+from tq.client.task_records import Debounce
 from tq.errors import Conflict
 from tq.model.workflow_parts import PartRole, PlanRequest, WorkflowBatch
 from tq.worker.context import CURRENT
@@ -100,13 +101,15 @@ def _check_shared_names(nodes: Nodes) -> None:
         if not isinstance(node, TaskNode) or not any(map(node.task.chosen.get, ("id", "idempotency_key", "unique"))):
             continue
         spec = node.own_spec()
-        unique_key = getattr(spec.unique, "key", spec.unique)
+        # Each type has its own debounce keys.
+        unique_key = None if isinstance(spec.unique, Debounce) else getattr(spec.unique, "key", spec.unique)
         for option, name in (("id", spec.id), ("idempotency_key", spec.idempotency_key), ("unique", unique_key)):
             first = node if name is None else first_users.setdefault((option, name), node)
             if first is not node and (first.name != node.name or (option != "unique" and _differ(first, node))):
                 raise Conflict(
                     f"cannot submit the workflow, because two different calls ({first.name} and {node.name}) have the "
-                    f"{option} {name!r}. Give each call its own"
+                    f"{option} {name!r}. Give each call its own",
+                    detail={"field": option},
                 )
 
 

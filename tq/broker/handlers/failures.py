@@ -74,6 +74,8 @@ def _failure_row(group: FailureGroup, current_bucket: int, request: m.Failures) 
         del row["compensated"]
     if not request.differing:
         del row["differing"], row["other_message"]
+    if not request.overtaken:
+        del row["overtaken"]
     if not request.is_retry_unsafe:
         del row["is_retry_unsafe"]
     if request.handled:

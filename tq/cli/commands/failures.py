@@ -107,6 +107,11 @@ def _print_failures(env: CliEnv, groups: list[dict[str, Any]], lines_max: int | 
                 f"do not retry the {pluralize(compensated, 'compensated task')} in these groups. `tq explain ID` shows "
                 "what to run instead"
             )
+        if overtaken := sum(group["overtaken"] for group in groups):
+            print_message(
+                f"a retry skips {pluralize(overtaken, 'task')} that later tasks with the same order key have "
+                "overtaken, because it could overwrite newer data"
+            )
         if held := sum(group["held_keys"] for group in groups):
             advice = (
                 "To leave such tasks out, pass `--unique-key free` to `tq retry`"

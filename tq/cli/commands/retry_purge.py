@@ -8,6 +8,7 @@ are newer than that count.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -84,6 +85,14 @@ def retry(
             "tasks are also retried.",
         ),
     ] = False,
+    out_of_order: Annotated[
+        bool,
+        typer.Option(
+            "--out-of-order",
+            help="Also retry tasks that a later task with their order key has overtaken. They run last, and can "
+            "overwrite newer data.",
+        ),
+    ] = False,
     workflow: Annotated[
         bool,
         typer.Option(
@@ -110,8 +119,9 @@ def retry(
     if workflow:
         from tq.cli.commands.whole_workflows import WorkflowCommand, check_selection
 
-        if alone:
-            raise typer.BadParameter("this option cannot be combined with --workflow", param_hint="--alone")
+        if alone or out_of_order:
+            option = "--alone" if alone else "--out-of-order"
+            raise typer.BadParameter("this option cannot be combined with --workflow", param_hint=option)
         ids = check_selection(ids, task_filter, limit, as_of)
         with connect(context, common) as client:
             command = WorkflowCommand(get_env(context), common.output, client, ids)
@@ -124,7 +134,7 @@ def retry(
         raise typer.BadParameter(
             "this option requires task IDs and cannot be used with filter options", param_hint="--alone"
         )
-    action_options = {"alone": True} if alone else {}
+    action_options = {name: True for name, is_set in (("alone", alone), ("out_of_order", out_of_order)) if is_set}
     with connect(context, common) as client:
         BulkCommand(context, common.output, client, "retry", delay=delay_s, **action_options).run(
             ids, task_filter, limit, as_of, dry_run, yes
@@ -176,6 +186,7 @@ class BulkCommand:
         self.client = client
         self.action = action
         self.action_options = action_options
+        self._preview = partial(client.dry_run, out_of_order=action_options.get("out_of_order", False))
         methods: dict[str, tuple[Callable[..., Any], Callable[..., Job]]] = {
             "retry": (client.retry_many, client.retry_where),
             "purge": (client.purge_many, client.purge_where),
@@ -289,7 +300,7 @@ class BulkCommand:
 
     def _preview_filter(self, task_filter: FilterOptions, fields: dict[str, Any], limit: int | None) -> None:
         """Count the tasks that match the filter and print the first few, without changing them."""
-        preview = self.client.dry_run(self.action, limit=limit, **fields)
+        preview = self._preview(self.action, limit=limit, **fields)
         rows = [render.to_json(info) for info in preview.first]
         if self.output is not Format.TABLE:
             document = {"would": self.action, "count": preview.count, "undos": preview.undos, "first": rows}
@@ -324,10 +335,10 @@ class BulkCommand:
                 self.context, yes, f"{self.action.capitalize()} all {self.task_adjective} tasks with {task_filter}?"
             )
             return None
-        preview = self.client.dry_run(self.action, limit=limit, **fields)
+        preview = self._preview(self.action, limit=limit, **fields)
         if preview.count == 0:
             print_message(f"no task with {task_filter} can be {PAST_TENSE[self.action]}")
-            self._suggest_run_again()
+            self._explain_skipped()
             filters.warn_unknown_names(self.client, task_filter.queue, task_filter.type)
             raise typer.Exit
         self._warn_about_start_times()
@@ -354,7 +365,7 @@ class BulkCommand:
                 f"skipped {format_task_count(job.failed)} that cannot be {PAST_TENSE[self.action]}. Run `tq explain "
                 "ID` to see why"
             )
-            self._suggest_run_again()
+            self._explain_skipped()
         elif job.done == 0:
             filters.warn_unknown_names(self.client, task_filter.queue, task_filter.type)
         if job.stopped_by is not None:
@@ -366,11 +377,12 @@ class BulkCommand:
                 "a retry by filter ignores each task's `delay` and `not_before`. To start later, pass --delay"
             )
 
-    def _suggest_run_again(self) -> None:
+    def _explain_skipped(self) -> None:
         if self.action == "retry":
             print_message(
-                "a task whose steps were compensated cannot be retried. Use `tq run-again ID` to run it as a new task. "
-                "A bulk retry also skips a child that its parent has compensated"
+                "a bulk retry skips a task whose steps were compensated, and a child that its parent has compensated. "
+                "Without --out-of-order, it also skips a task that a later one with its order key has overtaken, "
+                "because that retry could overwrite newer data"
             )
 
     def format_summary(self, job: Any) -> str:

@@ -66,6 +66,7 @@ from tq.errors import (
     Unsupported,
 )
 from tq.limits import BATCH_TASKS_MAX, MIB
+from tq.model.key_errors import is_key_conflict
 from tq.system import RealClock, RealRandom
 from tq.util.seconds import Seconds, as_seconds
 
@@ -612,7 +613,7 @@ class Relay:
         error = items[find_rejection_cause(items)].error
         assert error is not None
         # A conflict is harmless if the row's tasks were revoked, or were already delivered by an earlier row.
-        if isinstance(error, Conflict):
+        if isinstance(error, Conflict) and not is_key_conflict(error):
             client, timeout = self._client, SEND_TIMEOUT_S
             if is_obsolete(client, row.data, timeout) or repeats_replaced_task(client, row.data, items, timeout):
                 self._delivered.append(row)

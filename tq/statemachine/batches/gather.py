@@ -12,10 +12,12 @@ from typing import Final, NamedTuple
 from tq import limits
 from tq.model.batches import BatchRule
 from tq.model.enums import Feature
+from tq.statemachine import format_version
 from tq.statemachine.attempts import feature_queues
 from tq.statemachine.attempts.ready_index import ReadyIndex
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.limits.gates import Gates
+from tq.statemachine.log_formats import ORDERED_DEBOUNCE_FORMAT
 from tq.statemachine.queues.interning import NameTable
 from tq.statemachine.tasks import task as t
 from tq.store import keys
@@ -43,7 +45,7 @@ def gather(txn: ReadTxn, start_key: bytes, rule: BatchRule) -> Batch:
         raw = headers[id]
         flags, history_count, size_bytes = t.SIZE_FIELDS.unpack_from(raw)
         if flags & t.LIMITED:  # A suspension adds no history row, but sets HAS_PARENTS.
-            size_max = min(size_max, _size_max(id, raw, has_run=bool(history_count or flags & t.HAS_PARENTS)))
+            size_max = min(size_max, _size_max(txn, id, raw, has_run=bool(history_count or flags & t.HAS_PARENTS)))
         if flags & t.HAS_CHECKPOINT_OR_STEPS:
             size_bytes += limits.CHECKPOINT_BYTES_MAX
         if count and (count >= size_max or total_bytes + size_bytes > limits.GRANT_BYTES_MAX):
@@ -54,11 +56,13 @@ def gather(txn: ReadTxn, start_key: bytes, rule: BatchRule) -> Batch:
     return Batch(rows, rule, _ALREADY if is_complete else min(due_times, default=0) + rule.wait_ms, total_bytes)
 
 
-def _size_max(id: bytes, raw: bytes, *, has_run: bool) -> int:
+def _size_max(txn: ReadTxn, id: bytes, raw: bytes, *, has_run: bool) -> int:
     """Return the size of the largest batch that a task with limits may join."""
     limit_ids = t.unpack_limits(raw)
-    if limit_ids.order != t.NO_LIMIT or limit_ids.counted_ids:
+    if limit_ids.counted_ids:
         return 1  # A keyed limit admits one task at a time.
+    if limit_ids.order != t.NO_LIMIT and format_version.load(txn) < ORDERED_DEBOUNCE_FORMAT:
+        return 1  # READY has only one task of each order key, so later formats let debounced items share a batch.
     named = t.unpack(id, raw).named if has_run else None
     if named is not None and named.request:
         return 1

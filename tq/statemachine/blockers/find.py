@@ -7,6 +7,7 @@ from typing import Final
 from tq.model.batches import BatchRule
 from tq.model.enums import Feature
 from tq.model.task_spec import parse
+from tq.statemachine.attempts import overrun_record
 from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS, lanes_of, required_features
 from tq.statemachine.batches.gather import gather
 from tq.statemachine.blockers import kinds
@@ -18,6 +19,7 @@ from tq.statemachine.limits.key_limit_record import KeyLimit
 from tq.statemachine.queues import queue_settings
 from tq.statemachine.queues.interning import find_name
 from tq.statemachine.queues.queue_settings import QueueSettings
+from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.views.limit_views import find_obstacle, read_needed_limits
@@ -136,10 +138,14 @@ def _find_key_blocker(txn: ReadTxn, task: Task, settings: QueueSettings, now_ms:
         return None
     if task.limit_status == key_limits.ORDER_BLOCKED:
         spec = parse(txn.get(Table.SPECS, task.id) or b"")
+        if overrun := overrun_record.find(txn, overrun_record.order_key(limit_ids.order)):
+            return kinds.OrderKeyHeld(debounce.name_order_key(spec), overrun.id, None)
         holder = key_limits.find_order_holder(txn, limit_ids.order)
         if holder is None:
             raise AssertionError(f"task {task.id.hex()} is blocked by an order key that no task holds")
-        return kinds.OrderKeyHeld(spec.order_key or "", holder, t.state_of(txn.get(Table.TASKS, holder) or b""))
+        return kinds.OrderKeyHeld(
+            debounce.name_order_key(spec), holder, t.state_of(txn.get(Table.TASKS, holder) or b"")
+        )
     # Even a task in READY can have a closed limit, which the next claim would discover.
     for limit in _read_key_limits(txn, task, settings):
         if not limit.is_open(now_ms):

@@ -66,7 +66,7 @@ class WorkersDraining:
 class OrderKeyHeld:
     key: str
     holder: bytes
-    holder_state: State
+    holder_state: State | None  # None if an overrun of that task holds the key.
 
 
 @attrs.frozen

@@ -73,7 +73,7 @@ class OldestBlocked:
         return [id for _ready_key, id in select_blocked_heads(rows, self._queue_prefix)]
 
     def _next_in_order(self, txn: ReadTxn, keys_max: int) -> list[bytes]:
-        """Return the second task of each of the next order keys. The first one holds the key."""
+        """Return the first two tasks of each of the next order keys. The first one is blocked only by an overrun."""
         prefix = keys.limit_order(self._queue_prefix)
         start, stop = self._cursors.pop(prefix, prefix), keys.prefix_end(prefix)
         ids: list[bytes] = []
@@ -82,7 +82,7 @@ class OldestBlocked:
             if not rows:
                 return ids
             order_key = rows[0][0][keys.LIMIT_ORDER_PREFIX]
-            ids += [id for key, id in rows[1:] if key.startswith(order_key)]
+            ids += [id for key, id in rows if key.startswith(order_key)]
             start = keys.prefix_end(order_key) or b""
         if txn.scan(Table.KEYS, start, stop, 1):
             self._cursors[prefix] = start

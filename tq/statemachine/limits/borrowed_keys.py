@@ -29,5 +29,19 @@ def give_back(task: Task) -> None:
         task.limits = _with_kind(task.limits, ORDER)
 
 
+def own_id(order_id: bytes) -> bytes:
+    """Return an order key's own ID, given that or its borrowed one."""
+    return _replace_kind(order_id, ORDER)
+
+
+def both_ids(order_id: bytes) -> tuple[bytes, bytes]:
+    """Return an order key's own ID and its borrowed one."""
+    return own_id(order_id), _replace_kind(order_id, BORROWED_ORDER)
+
+
 def _with_kind(limit_ids: KeyLimitIds, kind: bytes) -> KeyLimitIds:
-    return limit_ids._replace(order=limit_ids.order[: _KIND.start] + kind + limit_ids.order[_KIND.stop :])
+    return limit_ids._replace(order=_replace_kind(limit_ids.order, kind))
+
+
+def _replace_kind(order_id: bytes, kind: bytes) -> bytes:
+    return order_id[: _KIND.start] + kind + order_id[_KIND.stop :]

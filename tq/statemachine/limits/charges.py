@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from tq.model.named_limits import PREPAID_CHARGE, TASK_CHARGE, LimitUse
+from tq.model.named_limits import PREPAID_CHARGE, TASK_CHARGE, LimitKind, LimitUse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.limits import key_limits
 from tq.statemachine.limits.definitions import limit_id
@@ -75,11 +75,32 @@ def end(ctx: ApplyContext, id: bytes, number: int, charge: Charge, used: Mapping
 
     ``used`` has the actual costs that replace estimates, by name. None refunds the whole charge.
     """
-    ctx.txn.delete(Table.KEYS, keys.charge(id, number))
-    ctx.named_limits.count_charge(charge, -1)
+    _delete(ctx, id, number, charge)
     if charge.charged_ms is None:
         count_waiting(ctx, charge.uses, -1, is_request=True)
-        return
+    else:
+        give_back(ctx, charge, used)
+
+
+def keep_slots(ctx: ApplyContext, task: Task) -> list[Charge]:
+    """Remove and return a running task's charges that occupy slots. The caller must later ``give_back`` each."""
+    kept = []
+    for number, charge in read_charges(ctx.txn, task.id).items():
+        definitions = [ctx.named_limits.definitions.get(limit_id(use.name)) for use in charge.uses]
+        if charge.charged_ms is not None and any(each and each.kind == LimitKind.CONCURRENCY for each in definitions):
+            _delete(ctx, task.id, number, charge)
+            kept.append(charge)
+    return kept
+
+
+def _delete(ctx: ApplyContext, id: bytes, number: int, charge: Charge) -> None:
+    ctx.txn.delete(Table.KEYS, keys.charge(id, number))
+    ctx.named_limits.count_charge(charge, -1)
+
+
+def give_back(ctx: ApplyContext, charge: Charge, used: Mapping[str, int] | None) -> None:
+    """Free the slots of a charge that is no longer stored. ``end`` describes ``used``."""
+    assert charge.charged_ms is not None
     now_ms = ctx.time_ms
     for name, key, units in charge.uses:
         limit = load(ctx, name, key)

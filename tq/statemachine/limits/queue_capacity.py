@@ -59,8 +59,8 @@ def check(
 
 
 def running_keys(queue: int) -> list[bytes]:
-    """Return the keys of the counters of a queue's running tasks, one for each priority range: low, normal and high."""
-    return [keys.count_state(queue, State.RUNNING, band) for band in range(3)]
+    """Return the keys of the counters of a queue's overruns, and of its running tasks in each priority range."""
+    return [keys.count_overruns(queue), *[keys.count_state(queue, State.RUNNING, band) for band in range(3)]]
 
 
 def read_limiter_state_ns(txn: ReadTxn, queue: int) -> int:

@@ -12,8 +12,9 @@ from tq.model import cbor
 from tq.model.enums import FINAL_STATES, State
 from tq.model.named_limits import LimitUse
 from tq.model.task_spec import parse
+from tq.statemachine.attempts import overrun_record
 from tq.statemachine.commands import Timer
-from tq.statemachine.limits import fairness, key_limits
+from tq.statemachine.limits import fairness, key_limits, overtaking
 from tq.statemachine.limits.definitions import NAMED_MARK, limit_id, read_definitions
 from tq.statemachine.limits.gated_lanes import read_lanes, signature_of
 from tq.statemachine.limits.key_limit_record import KeyLimit, Limit, read_limit
@@ -42,6 +43,7 @@ def rebuild(txn: Txn) -> None:
     for prefix in (keys.limit_order(b""), keys.subqueue(b""), keys.limit_holder(b""), keys.ranked_keys(b"")):
         delete_prefix(txn, Table.KEYS, prefix)
     counts = _LimitCounts(txn)
+    _rebuild_overruns(txn, counts)
     for task, ids in _read_limited(txn):
         counts.restore_values(task, ids)
         if ids.is_in_order_queue:
@@ -54,6 +56,7 @@ def rebuild(txn: Txn) -> None:
     _count_charges(txn, counts)
     counts.save()
     _restore_queue_rows(txn)
+    overtaking.rebuild(txn)
 
 
 class _LimitCounts:
@@ -89,6 +92,13 @@ class _LimitCounts:
                 limit = self.get_named(use.name, key)
                 limit.waiting += 1
                 limit.requests += is_request
+
+    def add_running(self, charge: Charge) -> None:
+        for name, key, units in charge.uses:
+            limit = self.get_named(name, key)
+            limit.running += 1
+            limit.prefetched += units * charge.is_prefetched
+            self.get_named(name).keyed_running += key is not None
 
     def restore_values(self, task: t.Task, ids: t.KeyLimitIds) -> None:
         """Take the value of a lost concurrency key or rate key from a task that uses it."""
@@ -127,8 +137,7 @@ def _read_limited(txn: ReadTxn) -> Iterator[tuple[t.Task, t.KeyLimitIds]]:
 def _read_candidates(txn: ReadTxn) -> Iterator[tuple[t.Task, t.KeyLimitIds, bytes, bytes]]:
     """Yield each pending task that no order key blocks, with its limits, lane and position."""
     for task, ids in _read_limited(txn):
-        is_first = not ids.is_in_order_queue or key_limits.find_order_holder(txn, ids.order) == task.id
-        if task.state is State.PENDING and is_first:
+        if task.state is State.PENDING and key_limits.has_order_turn(txn, task):
             lane = keys.READY_PAIR.pack(*inputs.queue_and_lane(txn, task))
             yield task, ids, lane, keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
 
@@ -195,11 +204,21 @@ def _count_charges(txn: Txn, counts: _LimitCounts) -> None:
         elif charge.charged_ms is None:
             counts.add_waiting(charge.uses, is_request=True)
         else:
-            for name, limit_key, units in charge.uses:
-                limit = counts.get_named(name, limit_key)
-                limit.running += 1
-                limit.prefetched += units * charge.is_prefetched
-                counts.get_named(name).keyed_running += limit_key is not None
+            counts.add_running(charge)
+
+
+def _rebuild_overruns(txn: Txn, counts: _LimitCounts) -> None:
+    """List and count the overruns again, and delete those whose session is lost."""
+    delete_prefix(txn, Table.KEYS, keys.overrun_holds())
+    for overrun in list(overrun_record.read_all(txn)):
+        if txn.get(Table.SESSIONS, overrun.session) is None:
+            overrun_record.delete(txn, overrun)
+            continue
+        overrun_record.write(txn, overrun)
+        for id in overrun.ids_of(overrun_record.CONCURRENCY_KEY):
+            counts.get(id).running += 1
+        for raw in overrun.charges:
+            counts.add_running(Charge.unpack(raw))
 
 
 def _restore_queue_rows(txn: Txn) -> None:

@@ -52,6 +52,7 @@ from tq.model.enums import FINAL_STATES, STATE_NAMES, SUSPENDED_REASONS, State, 
 from tq.model.task_spec import check_name, parse
 from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.attempts import overrun_record
 from tq.statemachine.commands import (
     Cancel,
     CronMove,
@@ -343,6 +344,10 @@ def _run_once(ctx: ApplyContext, operation: bytes, op: Op, apply_change: Callabl
     return True
 
 
+def has_any(txn: ReadTxn) -> bool:
+    return keys.unpack_u64(txn.get(Table.KEYS, keys.CRONS)) > 0
+
+
 def not_found(name: str) -> NotFound:
     return NotFound(f"there is no schedule {name[: limits.NAME_CHARS_MAX]!r}")
 
@@ -368,7 +373,8 @@ def tick(ctx: ApplyContext, command: CronTick) -> str | TqError:
             save(ctx, existing, attrs.evolve(schedule, skipped=schedule.skipped + 1))
             return SKIPPED
         if existing.plan.overlap == "cancel":
-            cancel(ctx, Cancel(earlier_runs, limits.CANCEL_GRACE_MS_DEFAULT))
+            unfinished = [id for id in earlier_runs if _read_state(ctx.txn, id) not in FINAL_STATES]
+            cancel(ctx, Cancel(unfinished, limits.CANCEL_GRACE_MS_DEFAULT))
             earlier_runs = _unfinished_runs(ctx.txn, existing)
     schedule, outcome, _error = _submit_run(ctx, schedule, command.id, command.time, earlier_runs)
     save(ctx, existing, schedule)
@@ -471,7 +477,13 @@ def _submit_run(
 
 
 def _unfinished_runs(txn: ReadTxn, schedule: Schedule) -> list[bytes]:
-    return [id for id in schedule.last_ids if _read_state(txn, id) not in (None, *FINAL_STATES)]
+    """Return the runs that are unfinished, or whose handler is still running (``attempts/overruns.py``)."""
+    return [
+        id
+        for id in schedule.last_ids
+        if (state := _read_state(txn, id)) is not None
+        and (state not in FINAL_STATES or overrun_record.find(txn, overrun_record.TASK + id))
+    ]
 
 
 def _is_waiting_for_earlier_run(txn: ReadTxn, id: bytes) -> bool:
@@ -480,13 +492,10 @@ def _is_waiting_for_earlier_run(txn: ReadTxn, id: bytes) -> bool:
     The state WAITING alone does not prove that. A task that has already started is also WAITING while it is suspended,
     or while it waits for another task (its delegate) to produce its result.
     """
-    raw = txn.get(Table.TASKS, id)
-    return (
-        raw is not None
-        and t.state_of(raw) is State.WAITING
-        and t.reason_of(raw) not in SUSPENDED_REASONS
-        and inputs.read_delegate(txn, id) is None
-    )
+    task = t.read_task(txn, id)
+    if task is None or task.state is not State.WAITING:
+        return task is not None and task.is_awaiting_predecessor and not task.fence
+    return task.reason not in SUSPENDED_REASONS and inputs.read_delegate(txn, id) is None
 
 
 def _read_state(txn: ReadTxn, id: bytes | None) -> State | None:

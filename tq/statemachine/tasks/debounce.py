@@ -4,13 +4,17 @@ Each task is delayed. If another arrives in the meantime, the earlier task is ca
 its dependents move to the new task. An optional maximum wait, counted from the first task, ensures that a continuous
 stream is still served.
 
+A task that has started cannot be replaced, so the broker gives the tasks an order key if they have none. A task that is
+waiting for a retry can be replaced again (``debounced_retries.py``).
+
 Tasks that replace each other form a *chain*, identified by the ID of its first task. Each task points to its chain, and
-the chain points to its latest task, so finding the replacement takes constant time.
+the chain points to its latest task, so finding the replacement takes constant time. A task that is replaced in its
+backoff links its chain to another.
 
 Rows in KEYS:
 
 - Debounce key: the waiting task's ID, the submit time of the first task (u64), and the chain. The row is deleted when
-  the task starts or ends.
+  the task starts or ends, and written again for its backoff.
 - Replaced task: its chain.
 - Chain: the ID of its latest task, and the number of replaced tasks that still exist (u64).
 """
@@ -22,7 +26,9 @@ from typing import Final
 
 from tq.model.enums import FINAL_STATES
 from tq.model.task_spec import Spec, parse
+from tq.statemachine import format_version
 from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.log_formats import ORDERED_DEBOUNCE_FORMAT
 from tq.statemachine.tasks.task import Task, state_of
 from tq.store import keys
 from tq.store.tables import Table
@@ -32,6 +38,19 @@ _TASK_ID: Final = slice(16)
 _FIRST_SUBMIT_MS: Final = slice(16, 24)
 _CHAIN: Final = slice(24, None)  # Empty until the first task is replaced.
 _REPLACED_COUNT: Final = slice(16, None)
+_LINKS_MAX: Final = 1_000  # Beyond this many chains, the caller gets a replaced task, from which it can continue.
+
+
+def with_order_key(spec: Spec) -> Spec:
+    """Give a debounced task without an order key a derived one. No submitted key can contain a control character."""
+    if spec.debounce is None or spec.order_key is not None:
+        return spec
+    return spec._replace(order_key=f"{spec.type}\0{spec.debounce[0]}")
+
+
+def name_order_key(spec: Spec) -> str:
+    """Return the key that orders a task, for messages."""
+    return spec.order_key or (spec.debounce[0] if spec.debounce else "")
 
 
 def due_ms(txn: ReadTxn, spec: Spec, now_ms: int) -> int:
@@ -53,12 +72,25 @@ def replace_previous(ctx: ApplyContext, spec: Spec) -> bytes | None:
     if row is None:
         txn.put(Table.KEYS, _debounce_key(spec), spec.id + keys.pack_u64(ctx.time_ms))
         return None
-    previous, first_submit_time = row[_TASK_ID], row[_FIRST_SUBMIT_MS]
-    chain = row[_CHAIN] or previous
-    txn.put(Table.KEYS, _debounce_key(spec), spec.id + first_submit_time + chain)
-    txn.put(Table.KEYS, keys.replaced(previous), chain)
-    _update_chain(txn, chain, spec.id, change=1)
-    return previous
+    txn.put(Table.KEYS, _debounce_key(spec), spec.id + row[_TASK_ID.stop :])
+    link_to_holder(txn, spec, row[_TASK_ID])
+    return row[_TASK_ID]
+
+
+def find_holder(txn: ReadTxn, spec: Spec) -> bytes | None:
+    """Return the ID of the task that a new task with the debounce key of ``spec`` would replace, or None."""
+    row = txn.get(Table.KEYS, _debounce_key(spec))
+    return None if row is None else row[_TASK_ID]
+
+
+def link_to_holder(txn: Txn, spec: Spec, id: bytes) -> None:
+    """Record that the holder of the debounce key of ``spec`` replaces the task ``id``."""
+    row = txn.get(Table.KEYS, _debounce_key(spec))
+    assert row is not None
+    chain = row[_CHAIN] or id
+    txn.put(Table.KEYS, _debounce_key(spec), row[: _CHAIN.start] + chain)
+    txn.put(Table.KEYS, keys.replaced(id), chain)
+    _update_chain(txn, chain, row[_TASK_ID], change=1)
 
 
 def release_key(ctx: ApplyContext, task: Task) -> None:
@@ -96,11 +128,17 @@ def leave_chain(txn: Txn, id: bytes) -> None:
     if chain is None:
         raise AssertionError(f"task {id.hex()} is marked as replaced but has no replacement")
     txn.delete(Table.KEYS, keys.replaced(id))
-    _update_chain(txn, chain, _latest_task(txn, chain), change=-1)
+    latest_id, _replaced_count = _read_chain(txn, chain)
+    _update_chain(txn, chain, latest_id, change=-1)
 
 
 def _latest_task(txn: ReadTxn, chain: bytes) -> bytes:
-    latest_id, _replaced_count = _read_chain(txn, chain)
+    for _ in range(_LINKS_MAX):
+        latest_id, _replaced_count = _read_chain(txn, chain)
+        next_chain = txn.get(Table.KEYS, keys.replaced(latest_id))
+        if next_chain is None or format_version.load(txn) < ORDERED_DEBOUNCE_FORMAT:
+            break
+        chain = next_chain
     return latest_id
 
 

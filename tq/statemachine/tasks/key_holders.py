@@ -11,6 +11,10 @@ from typing import Final
 
 from tq import limits
 from tq.errors import Conflict, NotFound, TqError
+from tq.model.task_spec import Spec
+from tq.statemachine import stored_text
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.log_formats import KEY_TYPES_FORMAT
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import unique_ttl
 from tq.statemachine.tasks.task import UNIQUE_RUNNING, Task, read_task
@@ -41,6 +45,20 @@ def find_only_holder(
             detail={"purged": False},
         )
     return holders[0]
+
+
+def check_type(ctx: ApplyContext, spec: Spec, holder: bytes, holder_type: str | None = None) -> Conflict | None:
+    """Return an error if the holder of a new task's unique key has another type, by default the stored one."""
+    assert spec.unique is not None
+    if ctx.state_format < KEY_TYPES_FORMAT:
+        return None
+    if holder_type is None:
+        task = read_task(ctx.txn, holder)
+        holder_type = unique_ttl.find_type(ctx.txn, spec.unique[0]) if task is None else ctx.types.name_of(task.type)
+    if holder_type in (None, spec.type):
+        return None
+    message = stored_text.UNIQUE_KEY_TAKEN(holder=holder.hex(), holder_type=repr(holder_type), type=repr(spec.type))
+    return message.to_error(Conflict, field="unique")
 
 
 def find_other_key_holder(txn: ReadTxn, task: Task) -> bytes | None:

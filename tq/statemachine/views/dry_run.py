@@ -22,7 +22,9 @@ PAGE_BYTES: Final = limits.MIB
 """A page ends early once the filter has read this many bytes of specs and history, as a payload search does."""
 
 
-def dry_run(txn: ReadTxn, verb: int, task_filter: Filter, until_ms: int) -> Iterator[list[Task]]:
+def dry_run(
+    txn: ReadTxn, verb: int, task_filter: Filter, until_ms: int, *, is_out_of_order: bool = False
+) -> Iterator[list[Task]]:
     """Yield pages of the tasks that a bulk operation would affect, in the order in which it would process them.
 
     ``verb`` is the code of the action: cancel, retry or purge. Only tasks that existed at ``until_ms`` are included.
@@ -46,7 +48,11 @@ def dry_run(txn: ReadTxn, verb: int, task_filter: Filter, until_ms: int) -> Iter
     is_sparing = spares_cancelled(txn, task_filter)
     for state in states:
         for page in _scan_ended(txn, matcher, state, until_ms):
-            yield [task for task in page if not is_protected(txn, verb, task, undo_cache, is_sparing=is_sparing)]
+            yield [
+                task
+                for task in page
+                if not is_protected(txn, verb, task, undo_cache, is_sparing=is_sparing, is_out_of_order=is_out_of_order)
+            ]
 
 
 def _scan_unfinished(txn: ReadTxn, matcher: Matcher, states: list[State], until_ms: int) -> Iterator[list[Task]]:

@@ -162,6 +162,8 @@ def _describe_key(blocker: kinds.KeyBlocker, now_ms: int, facts: WireFacts) -> s
     match blocker:
         case kinds.OrderKeyHeld(key, holder, state):
             facts["limit"] = {"name": "order_key", "value": key, "held_by": [holder]}
+            if state is None:
+                return f"blocked by order key {key!r}"
             return f"blocked by order key {key!r} until task {holder.hex()} finishes (it is {state.name.lower()})"
         case kinds.KeySlotsFull(key, slots, running, holders):
             facts["limit"] = {

@@ -26,6 +26,7 @@ from tq.statemachine import replay_only, stored_text
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import compensated_children, step_log
+from tq.statemachine.limits import overtaking
 from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.queues.interning import find_name
 from tq.statemachine.table_scan import scan_range
@@ -95,6 +96,7 @@ class FailureGroup:
     differing: int = 0
     other_message: str = ""
     held_keys: int = 0
+    overtaken: int = 0
     handled: int = 0
     handled_steps: dict[int, int] = attrs.field(factory=dict)
     unique_hashes: set[bytes] = attrs.field(factory=set)
@@ -110,7 +112,9 @@ class FailureGroup:
             self.dead += 1
             self.compensated += failure.is_compensated
             self.handled += failure.is_handled
-            if failure.unique_hash and not failure.is_compensated:
+            if failure.is_overtaken and not failure.is_compensated:
+                self.overtaken += 1
+            elif failure.unique_hash and not failure.is_compensated:
                 self.held_keys += failure.is_key_held or failure.unique_hash in self.unique_hashes
                 self.unique_hashes.add(failure.unique_hash)
         else:
@@ -157,6 +161,7 @@ class Failure:
     is_handled: bool = False
     unique_hash: bytes = b""  # Set for a dead task with a key that it holds while it runs.
     is_key_held: bool = False
+    is_overtaken: bool | None = None  # None unless the task is dead and can be overtaken.
 
 
 @attrs.define
@@ -194,6 +199,9 @@ class FailureSearch:
                     cost += CACHED_COST
                     if failure is not None and failure.unique_hash:
                         failure = attrs.evolve(failure, is_key_held=is_key_held(txn, failure.unique_hash))
+                        cost += KEY_CHECK_COST
+                    if failure is not None and failure.is_overtaken is not None:
+                        failure = attrs.evolve(failure, is_overtaken=overtaking.is_overtaken(txn, failure.id))
                         cost += KEY_CHECK_COST
                 else:
                     # A timer's key has the same layout.
@@ -266,6 +274,7 @@ def _read_failure(
         is_handled=is_handled,
         unique_hash=unique_hash,
         is_key_held=bool(unique_hash) and is_key_held(txn, unique_hash),
+        is_overtaken=overtaking.is_overtaken(txn, id) if is_dead and overtaking.has_rank(txn, task) else None,
     )
 
 

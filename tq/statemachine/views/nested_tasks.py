@@ -17,7 +17,8 @@ NESTED_MAX: Final = 1_000
 def find_stopping_predecessor(txn: ReadTxn, id: bytes) -> bytes | None:
     """Return a stopping task whose successor was cancelled with the task, group or workflow ``id``."""
     for task in iter_tasks(txn, [id]) if stopping_holders.find(txn) else ():
-        found = stopping_holders.find_predecessor(txn, task) if task.state is State.CANCELLED else None
+        is_candidate = task.state is State.CANCELLED and task.unique_hash
+        found = stopping_holders.find(txn, task.unique_hash) if is_candidate else None
         predecessor = None if found is None else read_task(txn, found)
         if predecessor is not None and predecessor.started_ms <= task.ended_ms:
             return found

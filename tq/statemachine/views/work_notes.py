@@ -83,11 +83,7 @@ def _is_visible(note: DeclarationNote, scope: QueueScope) -> bool:
 def _list_drops(machine: StateMachine, now_ms: int) -> _Notes:
     for drop in list(machine.dropped_work.latest.values()):
         if (age_ms := max(0, now_ms - drop.time_ms)) < DROP_AGE_MS_MAX:
-            note = DeclarationNote(kind=drop.kind, name=drop.type, queues=[drop.queue], ids=[drop.id], age_ms=age_ms)
-            if drop.holder is not None:
-                queue, note["holder_type"] = drop.holder
-                note["queues"].append(queue)
-            yield note
+            yield DeclarationNote(kind=drop.kind, name=drop.type, queues=[drop.queue], ids=[drop.id], age_ms=age_ms)
 
 
 def _check_schedules(machine: StateMachine, txn: ReadTxn, coverage: _Coverage) -> _Notes:

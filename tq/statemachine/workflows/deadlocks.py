@@ -16,7 +16,8 @@ from tq.model.enums import FINAL_STATES, Reason, State
 from tq.model.task_spec import parse
 from tq.statemachine import stored_text
 from tq.statemachine.durable import awaited_children
-from tq.statemachine.limits import borrowed_keys, key_limit_record, key_limits
+from tq.statemachine.limits import key_limit_record, key_limits
+from tq.statemachine.tasks import debounce, stopping_holders
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.workflows import dependency_edges, group
@@ -87,18 +88,15 @@ class DeadlockDetector:
                 continue
             if item.state is State.WAITING:
                 remaining += [parent for parent, _ in dependency_edges.unresolved_edges(self._txn, item)]
-            # Only a task with the flag ``LIMITED`` can have an order key, so the others need not be read and parsed.
-            key = parse(self._txn.get(Table.SPECS, current) or b"").order_key if item.flags & t.LIMITED else None
-            if item.limits is not None and borrowed_keys.is_borrowed(item.limits):
-                holder = self.order_key_holders.get(item.limits.order)
-            else:
-                holder = self.find_holder(item.queue, key)
-            if holder is not None:
-                return _order_key_held(current, key, holder)
+            if item.flags & t.HAS_UNIQUE and item.is_awaiting_predecessor:
+                remaining += stopping_holders.find_cleaning(self._txn, item.unique_hash, VISITS_MAX)
+            if item.limits is None or not key_limits.has_order_key(item):
+                continue
+            if (holder := self.order_key_holders.get(item.limits.order)) is not None:
+                return self._order_key_held(current, holder)
             # The key's holder is not one of the waiters, but the task waits for it, so the search continues there.
-            if key is not None and item.limits is not None:
-                other_holder = key_limits.find_order_holder(self._txn, item.limits.order)
-                remaining += [] if other_holder is None else [other_holder]
+            if (other_holder := key_limits.find_order_holder(self._txn, item.limits.order)) is not None:
+                remaining.append(other_holder)
         return self._find_order_key_deadlock(set(ids))
 
     def _find_order_key_deadlock(self, ids: set[bytes]) -> stored_text.Message | None:
@@ -112,8 +110,7 @@ class DeadlockDetector:
             prefix = keys.limit_order(order_key_id)
             for _, queued_id in self._txn.scan_back(Table.KEYS, prefix, keys.prefix_end(prefix), VISITS_MAX):
                 if queued_id != holder and (queued_id in ids or self._is_member_of(queued_id, ids)):
-                    key = parse(self._txn.get(Table.SPECS, queued_id) or b"").order_key
-                    return _order_key_held(queued_id, key, holder)
+                    return self._order_key_held(queued_id, holder)
         return None
 
     def _is_member_of(self, task: bytes, ids: set[bytes]) -> bool:
@@ -133,9 +130,9 @@ class DeadlockDetector:
             else self.order_key_holders.get(key_limits.limit_id(key_limit_record.ORDER, queue, key))
         )
 
-
-def _order_key_held(id: bytes, key: str | None, holder: bytes) -> stored_text.Message:
-    return stored_text.ORDER_KEY_HELD(id=id.hex(), key=repr(key), holder=holder.hex())
+    def _order_key_held(self, id: bytes, holder: bytes) -> stored_text.Message:
+        key = debounce.name_order_key(parse(self._txn.get(Table.SPECS, id) or b""))
+        return stored_text.ORDER_KEY_HELD(id=id.hex(), key=repr(key), holder=holder.hex())
 
 
 def _read_unfinished(txn: ReadTxn, id: bytes) -> Task | Group | None:

@@ -424,13 +424,18 @@ async def cancel_task(context: RequestContext, id: Id, grace: Grace = limits.CAN
 
 @endpoint("POST", "/tasks/{id}/retry", Permission.OPERATE, "tq retry {id}")
 async def retry_task(
-    context: RequestContext, id: Id, delay: Seconds = 0, alone: Annotated[bool, Boolean()] = False
+    context: RequestContext,
+    id: Id,
+    delay: Seconds = 0,
+    alone: Annotated[bool, Boolean()] = False,
+    out_of_order: Annotated[bool, Boolean()] = False,
 ) -> RetryState:
     """Retry a dead, cancelled, expired or skipped task.
 
-    Tasks that were skipped because of this task are restored too, unless ``alone`` is set.
+    Tasks that were skipped because of this task are restored too, unless ``alone`` is set. A task that a later task
+    with its order key has overtaken is retried only with ``out_of_order``.
     """
-    (change,) = await context.client.retry_many([id], delay=delay, alone=alone)
+    (change,) = await context.client.retry_many([id], delay=delay, alone=alone, out_of_order=out_of_order)
     if change.error is not None:
         raise change.error
     return RetryState(id, str(change.state), change.has_shared_key)

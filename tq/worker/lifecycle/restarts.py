@@ -77,6 +77,8 @@ class Restarts:
         running = list(self._core.attempts.running.values())
         if self._stuck_slots.poll(running, self._core.attempts.slots) >= policy.STUCK_MS and self._retirement is None:
             self._call_soon(partial(self.retire, "no slot is free, and some handlers did not stop"))
+        if self._retirement is None and (problem := self._core.attempts.overruns.find_problem()):
+            self._call_soon(partial(self.retire, problem))
         self._detector.poll(running, interrupt_count())
         self._check_damage()
         for loop in loops:

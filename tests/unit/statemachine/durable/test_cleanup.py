@@ -116,12 +116,13 @@ def test_retry_continues_if_a_cancelled_child_was_purged():
 
 
 def test_salvage_does_not_start_a_delayed_cleanup_twice():
-    d, _fence = running_saga()
+    d, fence = running_saga()
     d.execute(c.Cancel([id_of(SAGA)], 1))
     d.now_ms += 1
     d.advance(c.Timer.GRACE)  # The compensation now waits for a lease, because its step may still be running.
     digest = d.digest()
     assert (repair(d.txn), d.digest(), run_all(d)) == (Losses(), digest, [])
+    d.execute(c.OverrunsEnd(SESSION, [[id_of(SAGA), fence]]))
     d.now_ms += d.settings.lease_ms
     d.advance(c.Timer.UNDO)
     assert run_all(d) == [UNDO, NEXT]

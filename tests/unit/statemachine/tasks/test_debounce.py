@@ -36,7 +36,7 @@ def test_latest_replacement_is_found_directly() -> None:
     driver.submit(*range(1, 101), debounce=("k", 1_000, 0))
     txn = CountingTxn(driver)
     assert debounce.find_replacement(txn, id_of(1)) == id_of(100)  # type: ignore[arg-type]
-    assert txn.reads == 2
+    assert txn.reads == 3  # The task's chain, its latest task, and whether that one has been replaced too.
 
 
 def test_purged_chain_leaves_no_rows() -> None:

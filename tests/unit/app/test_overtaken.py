@@ -1,0 +1,203 @@
+"""Retries of tasks that later tasks with their order key have overtaken."""
+
+import json
+from contextlib import nullcontext
+
+import pytest
+
+from tests.unit.cli.fake import run
+from tq import App, Debounce, Fatal, InvalidState, Retry, group, step
+from tq.testing import memory_broker
+
+pytestmark = pytest.mark.roles(app="operator", reason="calls `retry`")
+
+
+class Prices:
+    """A store with one price, whose updates share an order key and fail for the ``rejected`` prices."""
+
+    def __init__(self, broker):
+        self.broker, self.applied, self.rejected, self.app = broker, [], set(), App()
+
+        @self.app.task(name="set_price", order_key="product", retry=Retry(max_attempts=1))
+        def set_price(price: int) -> None:
+            if price in self.rejected:
+                raise ConnectionError
+            self.applied.append(price)
+
+        self.set = set_price
+
+    def fail(self, *prices, **options):
+        self.rejected = set(prices)
+        handles = [self.set.options(**options).submit(price) for price in prices]
+        self.broker.advance(2)
+        self.rejected = set()
+        return handles
+
+    def tq(self, *arguments):
+        return run(nullcontext(self.broker.client), *arguments)
+
+
+@pytest.fixture
+def prices():
+    with memory_broker() as broker:
+        prices = Prices(broker)
+        broker.run(prices.app)
+        yield prices
+
+
+def end_in_line(prices, end, **options):
+    prices.broker.client.pause("default")
+    handle = prices.set.options(**options).submit(1)
+    end(handle)
+    prices.broker.advance(2)
+    prices.broker.client.resume("default")
+    return handle
+
+
+def queue_successor(prices):
+    prices.broker.client.pause("default")
+    prices.set.submit(2)
+
+
+def purge_successor(prices):
+    (successor := prices.set.submit(2)).result()
+    prices.broker.client.purge(successor.id)
+
+
+ENDINGS = {
+    "dead": lambda prices: prices.fail(1)[0],
+    "deadline": lambda prices: end_in_line(prices, lambda _handle: None, deadline=1),
+    "expired": lambda prices: end_in_line(prices, lambda _handle: None, expires_in=1),
+    "cancelled": lambda prices: end_in_line(prices, lambda handle: handle.cancel()),
+}
+SUCCESSORS = {
+    "completed": lambda prices: prices.set.submit(2).result(),
+    "with a timer": lambda prices: prices.set.options(deadline=60).submit(2).result(),
+    "purged": purge_successor,
+    "queued": queue_successor,
+}
+
+
+@pytest.mark.parametrize("end", ENDINGS.values(), ids=ENDINGS)
+@pytest.mark.parametrize("overtake", SUCCESSORS.values(), ids=SUCCESSORS)
+def test_only_an_explicit_retry_runs_an_overtaken_task(prices, end, overtake):
+    old, client = end(prices), prices.broker.client
+    overtake(prices)
+    with pytest.raises(InvalidState, match="--out-of-order") as raised:
+        old.retry()
+    assert "run-again" not in str(raised.value)
+    state = old.status().state
+    assert (client.dry_run("retry", state=state).count, client.retry_where(state=state).done) == (0, 0)
+    assert client.dry_run("retry", state=state, out_of_order=True).count == 1
+
+    old.retry(out_of_order=True)
+    client.resume("default")
+    old.result()
+    assert prices.applied == [2, 1]
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        lambda prices: None,
+        lambda prices: prices.set.options(order_key="other").submit(2).result(),
+        lambda prices: prices.set.options(delay=60).submit(2),
+        lambda prices: prices.fail(2),
+    ],
+    ids=["none", "another key", "delayed", "also dead"],
+)
+def test_other_tasks_do_not_overtake(prices, other):
+    (old,) = prices.fail(1)
+    other(prices)
+    old.retry()
+    old.result()
+
+
+@pytest.mark.parametrize("delay", [0, 5])
+def test_outage_is_retried_in_order(prices, delay):
+    prices.fail(1, 2, 3)
+    assert prices.broker.client.retry_where(state="dead", delay=delay).done == 3
+    prices.set.submit(4).result()
+    assert prices.applied == [1, 2, 3, 4]
+
+
+def test_retried_task_overtakes_only_the_earlier_ones(prices):
+    first, second, third = prices.fail(1, 2, 3)
+    second.retry()
+    second.result()
+    with pytest.raises(InvalidState):
+        first.retry()
+    third.retry()
+    third.result()
+
+
+def test_debounced_task_is_overtaken(prices):
+    options = {"order_key": None, "unique": Debounce("product", seconds=1)}
+    (old,) = prices.fail(1, **options)
+    prices.set.options(**options).submit(2).result()
+    with pytest.raises(InvalidState):
+        old.retry()
+
+
+@pytest.mark.parametrize("shape", ["group", "chain"])
+def test_workflow_does_not_restart_an_overtaken_task(prices, shape):
+    prices.rejected = {1}
+    first = prices.set.task(1)
+    handle = (group([first]) if shape == "group" else first.then(prices.set.task(3))).submit()
+    prices.broker.advance(2)
+    prices.rejected = set()
+    prices.set.submit(2).result()
+    with pytest.raises(InvalidState, match="--out-of-order"):
+        handle.retry()
+    prices.broker.advance(60)
+    assert prices.applied == [2]
+
+
+def test_override_keeps_the_steps_and_a_compensation_needs_none():
+    app, log, is_down = App(), [], [True]
+
+    @app.task(name="release", order_key="seat")
+    def release() -> None:
+        if is_down[0]:
+            raise Fatal("down")
+        log.append("release")
+
+    @step(name="book", undo=release)
+    def book() -> None: ...
+
+    @step(name="prepare")
+    def prepare() -> None:
+        log.append("prepare")
+
+    @app.durable_task(name="visit", order_key="seat")
+    def visit(kind: str) -> None:
+        if kind != "later":
+            book() if kind == "saga" else prepare()
+            if is_down[0]:
+                raise Fatal("down")
+
+    with memory_broker() as broker:
+        broker.run(app)
+        _saga, plain = visit.submit("saga"), visit.submit("plain")
+        visit.submit("later").result()
+        is_down[0] = False
+        assert broker.client.retry_where(state="dead", type="release").done == 1
+        plain.retry(out_of_order=True)
+        plain.result()
+    assert log == ["prepare", "release"]
+
+
+def test_advice_names_only_the_override(prices):
+    (old,) = prices.fail(1)
+    assert "tq retry" in prices.tq("doctor").stdout
+    prices.set.submit(2).result()
+    prices.broker.advance(60)
+    assert "tq retry" not in prices.tq("doctor").stdout
+    assert json.loads(prices.tq("explain", old.id, "--output", "json").stdout)["facts"]["is_overtaken"]
+    for command in (["explain", old.id], ["retry", old.id], ["retry", "--state", "dead", "--yes"]):
+        result = prices.tq(*command)
+        assert "--out-of-order" in result.stdout + result.stderr
+        assert "run-again" not in result.stdout + result.stderr
+    assert old.status().state == "dead"
+    prices.tq("retry", "--state", "dead", "--out-of-order", "--yes")
+    old.result()
