@@ -151,6 +151,10 @@ def test_workflow_does_not_restart_an_overtaken_task(prices, shape):
         handle.retry()
     prices.broker.advance(60)
     assert prices.applied == [2]
+    if shape == "chain":
+        handle.retry(out_of_order=True)
+        handle.result()
+        assert prices.applied == [2, 1, 3]
 
 
 def test_override_keeps_the_steps_and_a_compensation_needs_none():
