@@ -38,3 +38,8 @@ def merge(rows: object = None) -> None:
 @app.task(queue="idle")
 def idle(value: object = None) -> None:
     pass
+
+
+@app.task
+def fan_out(size: int, queue: str) -> Any:
+    return group(idle.options(queue=queue).task(n) for n in range(size))

@@ -11,6 +11,7 @@ import anyio
 import pytest
 from playwright.sync_api import Page, expect
 
+from tests.integration.cluster.embedded.queues import until
 from tests.integration.cluster.http import start_web_server
 from tests.integration.cluster.processes import ROOT, Broker, Sandbox
 from tests.integration.cluster.web import report_tasks
@@ -93,6 +94,17 @@ def test_group_collapses_beyond_the_limit(page: Page, size: int, node_count: int
     assert (page.locator(".node").count(), read_gaps(page)) == (node_count, gaps)
     details = {"200 pending"} if gaps else {f"value={n}" for n in range(size)}
     assert set(page.locator(".node small").all_text_contents()) == {"", *details}
+
+
+def test_pages_name_the_queue_in_which_a_returned_workflow_needs_room(page: Page) -> None:
+    app.client.set_queue("narrow", max_length=1500)
+    handle = report_tasks.fan_out.submit(2000, "narrow")
+    until(lambda: "narrow" in handle.explain().why)
+    page.goto(f"/tasks/{handle.id}")
+    assert "narrow" in page.inner_text(".why")
+    page.goto(f"/workflows/{handle.id}")
+    assert "narrow" in page.inner_text(".first-cause")
+    handle.cancel()
 
 
 @pytest.mark.usefixtures("page")

@@ -5,8 +5,9 @@ import pytest
 from tests.unit.statemachine.driver import id_of
 from tests.unit.statemachine.limits.limit_driver import LimitDriver
 from tq import limits
+from tq.broker.offline.restore import prepare_new_cluster
 from tq.errors import InvalidState
-from tq.model.enums import Outcome
+from tq.model.enums import Feature, Outcome
 from tq.model.task_spec import ON_SUCCESS, Spec, encode
 from tq.model.workflow_parts import PartRole
 from tq.statemachine import commands as c
@@ -15,6 +16,7 @@ from tq.statemachine.salvage.rows import Losses
 from tq.statemachine.table_scan import scan
 from tq.statemachine.views import queries
 from tq.store import keys
+from tq.store.memory import MemoryStore
 from tq.store.tables import Table
 
 OWNER, STEPS, PLAN = 1, (2, 3, 4), id_of(9)
@@ -123,6 +125,24 @@ def test_workflow_that_was_submitted_without_a_plan_is_not_repeated(is_whole):
     d.end(OWNER, Outcome.FOLLOW, [PLAN, "="])
     finish(d)
     assert (d.state(OWNER), existing_steps(d)) == ("dead", [])
+
+
+@pytest.mark.parametrize(("build", "steps"), [(uploaded, []), (half_created, list(STEPS))])
+def test_restored_backup_finishes_only_a_committed_plan(build, steps):
+    d = build()
+    d.store.checkpoint(d.index)
+    backup, d.store = d.store.copy(), MemoryStore()
+    intake = d.store.intake()
+    for data in iter(backup.read, b""):
+        intake.write(data)
+    intake.finish(d.index)
+    d.store.adopt(intake)()
+    d.index, d.txn = prepare_new_cluster(d.store, d.now_ms), d.store.txn
+    d.restart()
+    d.open_session(types=("echo", *Feature))
+    finish(d)
+    assert (d.state(OWNER), existing_steps(d)) == ("completed", steps)
+    assert not list(scan(d.txn, Table.KEYS, keys.plan_rows(PLAN)))
 
 
 @pytest.mark.parametrize("build", [uploaded, half_created])
