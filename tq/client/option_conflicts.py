@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
-
 from tq.client.specs import Debounce, Retry, TaskSpec
 from tq.client.validation import absolute_ms
 from tq.errors import InvalidRequest
@@ -22,13 +20,6 @@ def reject_never_due(spec: TaskSpec, now_ms: int | None) -> None:
             "is due",
             detail={"field": option},
         )
-
-
-def warn_about_conflicts(spec: TaskSpec, stacklevel: int) -> None:
-    """Issue a ``RuntimeWarning`` if the task can never start or one of its options has no effect."""
-    conflict = find_blocking_option(spec) or find_ineffective_option(spec)
-    if conflict is not None:
-        warnings.warn(f"task {spec.type}: `{conflict[0]}` {conflict[1]}", RuntimeWarning, stacklevel=stacklevel)
 
 
 def find_blocking_option(spec: TaskSpec, now_ms: int | None = None) -> tuple[str, str] | None:

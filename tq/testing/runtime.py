@@ -534,6 +534,11 @@ class SimRuntime(SimCluster):
     def count_unfinished(self) -> int:
         return self.count_tasks(*(state for state in State if state not in FINAL_STATES))
 
+    def has_workflow_work(self) -> bool:
+        """Return whether the leader has yet to reach some tasks of a workflow, as after the retry of a large group."""
+        leader = self.leader()
+        return leader is not None and queries.has_workflow_work(self.broker(leader).txn)
+
     def has_triggered_hook(self, *, only_due: bool = False) -> bool:
         """Return whether the leader has yet to submit a finished task's hook. ``only_due`` ignores delayed hooks."""
         leader = self.leader()

@@ -26,7 +26,7 @@ from tq import (
     sleep,
 )
 from tq.auth.permissions import QueueScope
-from tq.broker.leader.services.log_dropped_work import KEY_COLLISION_EVENT, NEVER_DUE_EVENT
+from tq.broker.leader.services.log_dropped_work import NEVER_DUE_EVENT
 from tq.cli.options import payload as payload_option
 from tq.client.notices import Notices
 from tq.model.enums import State
@@ -139,10 +139,6 @@ def sleep_and_remove(broker):
     return task
 
 
-def collide_in_batch(broker):
-    return broker.client.submit_many([TaskSpec(name, unique="k", delay=DAY) for name in ("ship", "remind")])[1]
-
-
 class Case(NamedTuple):
     """A submission, with its state and a part of its explanation after ten seconds."""
 
@@ -196,25 +192,6 @@ CASES = {
     "same unique key": Case(
         after(plain(unique="k", delay=DAY), unique="k"), "scheduled", "delayed", outcome="duplicate"
     ),
-    "another type's key": Case(
-        after(plain("ship", unique="k", delay=DAY), unique="k"),
-        "scheduled",
-        "delayed",
-        "key collision",
-        "broker",
-        "duplicate",
-    ),
-    "another type's timed key": Case(
-        after(plain("ship", unique=Unique("k", seconds=60)), unique="k"),
-        "completed",
-        "completed",
-        "key collision",
-        "broker",
-        "duplicate",
-    ),
-    "another type's key in a batch": Case(
-        collide_in_batch, "scheduled", "delayed", "key collision", "broker", "duplicate"
-    ),
     "a retry shares the key": Case(
         followed_by(retry_beside_successor, unique="k", delay=DAY), "scheduled", "same unique key", "shared key"
     ),
@@ -244,7 +221,7 @@ CASES = {
 
 
 def list_warners(broker_lines):
-    return ["broker" for line in broker_lines if line["event"] in (KEY_COLLISION_EVENT, NEVER_DUE_EVENT)]
+    return ["broker" for line in broker_lines if line["event"] == NEVER_DUE_EVENT]
 
 
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
@@ -334,12 +311,9 @@ def test_backoff_may_share_a_key_that_is_held_only_while_pending(broker):
     assert diagnose(broker) == {"declarations"}  # The two apps declare different queues for the type.
 
 
-@pytest.mark.parametrize(
-    ("patterns", "kinds"), [(("default",), []), (("default", "secret"), ["key_collision", "unserved_task"])]
-)
+@pytest.mark.parametrize(("patterns", "kinds"), [(("default",), []), (("default", "secret"), ["unserved_task"])])
 def test_notes_omit_hidden_queues(broker, patterns, kinds):
-    submit(broker, "ship", queue="secret", unique="k", delay=DAY)
-    submit(broker, unique="k")
+    submit(broker, "ship", queue="secret", delay=DAY)
     replica = leader_of(broker).replica
     notes = scan_work_notes(replica.machine, replica.txn, QueueScope(patterns), replica.machine.time_ms)
     assert [note["kind"] for note in notes if note] == kinds

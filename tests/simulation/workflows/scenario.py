@@ -47,6 +47,8 @@ def play(case: Case) -> Report:
     with pytest.MonkeyPatch.context() as patch, memory_broker(lease=LEASE_S, check=False) as broker:
         if case.tasks_per_request:  # Small requests make a workflow of a few tasks behave like one of several thousand.
             patch.setattr(limits, "BATCH_TASKS_MAX", case.tasks_per_request)
+            patch.setattr("tq.worker.attempts.side_channel.STEP_BATCH_TASKS", case.tasks_per_request)
+            patch.setattr(limits, "DEPENDENTS_SLICE", limits.GROUP_WORK_COST * case.tasks_per_request)
         return _Scenario(case, broker).play()
 
 

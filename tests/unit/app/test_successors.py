@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.app.shop import Shop
-from tq import InvalidRequest, InvalidState, Unique, WaitTimeout, group, step
+from tq import InvalidRequest, InvalidState, TaskFailed, Unique, WaitTimeout, group, limits, step
 
 
 def start_and_cancel(shop, workflow):
@@ -172,3 +172,16 @@ def test_durable_task_pauses_until_the_cancelled_member_is_retried():
         assert (handle.status().reason, "publish" in shop.started_s) == ("diverged", False)
         old.retry()
         assert handle.result() == "publish"
+
+
+@pytest.mark.parametrize("is_returned", [False, True])
+def test_cancelled_task_in_a_later_request_stops_the_whole_workflow(is_returned, monkeypatch):
+    monkeypatch.setattr(limits, "BATCH_TASKS_MAX", 2)
+    shop = Shop()
+    parent = shop.returns(lambda: chord(shop, "idempotency_key", "bcda"))
+    with shop.running():
+        start_and_cancel(shop, shop.call("a", idempotency_key="a"))
+        with pytest.raises(TaskFailed if is_returned else InvalidRequest, match="cancelled task"):
+            parent.submit().result() if is_returned else chord(shop, "idempotency_key", "bcda").submit()
+        shop.broker.run_until_done()
+        assert list(shop.started_s) == ["a"]

@@ -94,12 +94,12 @@ def _iter_unknown(data: Any, value: Any, path: Path, check: _Check, *, is_lenien
 
     ``is_lenient`` means that the enclosing model sets ``extra``, which its dataclasses and typed dicts inherit.
     """
-    if data.__class__ is not dict and data.__class__ is not list:
+    if not isinstance(data, (dict, list)):
         return
     cls = value.__class__
     if is_model(cls) and cls.__pydantic_root_model__:
         yield from _iter_unknown(data, value.root, path, check, is_lenient=is_lenient)
-    elif data.__class__ is list:
+    elif isinstance(data, list):
         for each_data, each in zip(data, value if isinstance(value, COLLECTIONS) else (), strict=False):
             yield from _iter_unknown(each_data, each, path, check, is_lenient=is_lenient)
     elif isinstance(value, Mapping):

@@ -94,3 +94,17 @@ def test_caller_does_not_wait_for_another_cancellation(shop, shape, monkeypatch)
             shop.client.cancel(other.id)
         shop.client.cancel(handle.id)
         assert list_queued(shop, queue="idle")
+
+
+def test_cancellation_covers_a_workflow_whose_tasks_are_still_being_created(shop, monkeypatch):
+    monkeypatch.setattr(limits, "BATCH_TASKS_MAX", 4)
+    returns = parent(shop, lambda: members(shop))
+    with shop.running():
+        shop.client.set_queue("default", max_length=SIZE // 2)
+        handle = returns.submit()
+        shop.advance(1)
+        assert 0 < len(list(shop.client.list_all(type="work"))) < SIZE
+        handle.cancel()
+        started = set(shop.started_s)
+        shop.broker.run_until_done()
+        assert set(shop.started_s) == started

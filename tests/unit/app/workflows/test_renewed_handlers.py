@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.app.shop import ONCE, WORK_S, Shop
-from tq import After, current, group, step
+from tq import After, current, group, limits, step
 from tq.statemachine.table_scan import scan
 from tq.store import keys
 from tq.store.tables import Table
@@ -125,3 +125,19 @@ def test_ordinary_dependency_on_a_failure_is_resolved_once():
         handle.retry()
         shop.settle()
         assert len(shop.alerts) == 1
+
+
+@pytest.mark.parametrize("is_returned", [False, True])
+@pytest.mark.parametrize("shape", ["chord", "member"])
+def test_handler_of_a_workflow_with_several_requests_runs_again(shape, is_returned, monkeypatch):
+    monkeypatch.setattr(limits, "BATCH_TASKS_MAX", 2)
+    monkeypatch.setattr("tq.worker.attempts.side_channel.STEP_BATCH_TASKS", 2)
+    shop = AlertingShop()
+    workflow = SHAPES[shape](shop)
+    parent = shop.returns(lambda: workflow)
+    with shop.running():
+        handle = (parent if is_returned else workflow).submit()
+        for count in (1, 2, 3):
+            shop.settle()
+            assert len(shop.alerts) == count
+            handle.retry()
