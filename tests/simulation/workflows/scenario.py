@@ -6,6 +6,7 @@ import contextvars
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
@@ -46,8 +47,9 @@ def play(case: Case) -> Report:
     # The oracle replaces the test broker's final checks, which follow the broker's own rules.
     with pytest.MonkeyPatch.context() as patch, memory_broker(lease=LEASE_S, check=False) as broker:
         if case.tasks_per_request:  # Small requests make a workflow of a few tasks behave like one of several thousand.
+            # The same limit applies to step records, of which a worker sends several at a time.
+            patch.setattr("tq.broker.handlers.workers.limits", SimpleNamespace(**vars(limits)))
             patch.setattr(limits, "BATCH_TASKS_MAX", case.tasks_per_request)
-            patch.setattr("tq.worker.attempts.side_channel.STEP_BATCH_TASKS", case.tasks_per_request)
             patch.setattr(limits, "DEPENDENTS_SLICE", limits.GROUP_WORK_COST * case.tasks_per_request)
         return _Scenario(case, broker).play()
 
@@ -146,7 +148,7 @@ class _Scenario(ClientMiddleware):
         history.note(f"retry the {status.state} workflow")
         self._oracle.expect_resumption(self._list_completed())
         try:
-            self._handle(is_by_id).retry()
+            self._request_retry(self._handle(is_by_id))
         except InvalidState as error:
             history.note("the retry is rejected")
             history.cancelled_s, history.failed = before
@@ -155,6 +157,14 @@ class _Scenario(ClientMiddleware):
             if not unfinished and not history.withdrawn:
                 self._oracle.report("rejected retry", _summarize(error))
         return True
+
+    def _request_retry(self, handle: Any) -> None:
+        try:
+            handle.retry()
+        except InvalidState:
+            if not any(task.type == "rival" and task.attempt for task in self._client.list_all()):
+                raise
+            handle.retry(out_of_order=True)  # The task with the order key may have overtaken the workflow.
 
     def _check_end(self, status: TaskInfo, is_by_id: bool) -> None:
         try:

@@ -35,7 +35,9 @@ class SavedWorkflowHandle(WorkflowHandle[Any]):
     def _cancel(self, wait: Seconds | None, grace: Seconds | None) -> Effects[str]:
         return (yield from client_call(self.app, Client.cancel_workflow, self.id, wait=wait, grace=grace))
 
-    def _retry(self, delay: Seconds) -> Effects[str]:
+    def _retry(self, delay: Seconds, *, out_of_order: bool = False) -> Effects[str]:
+        if out_of_order:
+            return (yield from self._retry_steps(delay, out_of_order=True))
         return (yield from client_call(self.app, Client.retry_workflow, self.id, delay=delay))
 
     def result_from(self, info: TaskInfo, timeout: Seconds | None = None) -> Effects[Any]:

@@ -131,8 +131,8 @@ def test_ordinary_dependency_on_a_failure_is_resolved_once():
 @pytest.mark.parametrize("shape", ["chord", "member"])
 def test_handler_of_a_workflow_with_several_requests_runs_again(shape, is_returned, monkeypatch):
     monkeypatch.setattr(limits, "BATCH_TASKS_MAX", 2)
-    monkeypatch.setattr("tq.worker.attempts.side_channel.STEP_BATCH_TASKS", 2)
     shop = AlertingShop()
+    shop.alert = shop.app.task(name="stepless_alert")(lambda: shop.alerts.append(current().id))
     workflow = SHAPES[shape](shop)
     parent = shop.returns(lambda: workflow)
     with shop.running():
