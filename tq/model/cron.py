@@ -268,6 +268,8 @@ def _describe_step_mistake(name: str, part: str) -> str | None:
     if step is None or step <= last - first + 1:
         return None
     advice = f'. To run every {step} {name.partition(" ")[0]}s, use "@every {step}{unit}"' if unit else ""
+    if name == "day of the month":  # Such a step is also an idiom that combines the two fields for days.
+        advice += '. For the first Monday of a month, write "*" here and "MON#1" as the day of the week'
     return f"{part!r} matches only the {name} {first}, because the step exceeds the range{advice}"
 
 

@@ -6,6 +6,7 @@ import json
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
+from tests.simulation.statemachine.model_pools import Pools
 from tq import limits
 from tq.errors import InvalidRequest, InvalidState, NotFound, SessionLost, TqError, from_wire
 from tq.model.enums import FINAL_STATES, State, SubmitOutcome
@@ -38,9 +39,11 @@ class Crons:
         self.declarations: dict[bytes, dict[str, str]] = {}  # Session -> name -> plan text
         self.declaration_order: dict[tuple[str, str], int] = {}  # The order in which the current plans were declared
         self.declaration_count = 0
+        self.removed_runs: dict[str, list[bytes]] = {}
+        self.pools = Pools(model)
 
     def timers(self) -> list[tuple[int | None, bytes]]:
-        entries = [(cron["next"], name) for name, cron in self.crons.items() if not cron["paused"]]
+        entries = [(cron["next"], name) for name, cron in self.crons.items() if is_active(cron)]
         return [(next_, blake2b(name.encode(), digest_size=16).digest()) for next_, name in entries]
 
     # ---- changes -----------------------------------------------------------------------------------
@@ -63,13 +66,17 @@ class Crons:
                 "aimed": False,
                 "paused": None,
                 "last": None,
-                "live": [],
+                "live": self.removed_runs.pop(name, []),
+                "retired": None,
                 "was_refused": False,
                 "last_ms": None,
                 "runs": 0,
                 "skipped": 0,
                 "missed": 0,
             }
+        elif existing["retired"] is not None:
+            existing |= {"plan": plan, "by_hand": by_hand, "revision": index, "next": now, "aimed": False}
+            existing["retired"] = None
         elif (existing["plan"], existing["by_hand"]) != (plan, by_hand):
             from_ = now if existing["next"] is None else min(now, existing["next"] - existing["aimed"])
             existing |= {"plan": plan, "by_hand": by_hand, "revision": index, "next": from_, "aimed": False}
@@ -92,16 +99,19 @@ class Crons:
         return answer if isinstance(answer, TqError) else self.model.run_once(operation, kind, lambda: True)
 
     def remove(self, command: c.CronRemove) -> Any:
-        return self.update_once(
-            command.operation, "cron remove", command.name, lambda _cron: self.crons.pop(command.name)
-        )
+        def do(cron: dict[str, Any]) -> None:
+            self.removed_runs[command.name] = self.unfinished_runs(cron)
+            del self.crons[command.name]
+
+        return self.update_once(command.operation, "cron remove", command.name, do)
 
     def pause(self, command: c.CronPause) -> Any:
         def do(cron: dict[str, Any]) -> None:
             now = self.model.time
             if command.is_paused:
                 cron["paused"] = (command.by, (cron["paused"] or [None, now])[1], command.reason)
-            elif cron["paused"]:
+            elif not is_active(cron):
+                cron["retired"] = None
                 cron |= {"paused": None, "revision": self.model.index, "next": now, "aimed": False}
 
         return self.update_once(command.operation, "cron pause", command.name, do)
@@ -152,7 +162,7 @@ class Crons:
         is_tick = isinstance(command, c.CronTick)
         if (
             cron is None
-            or cron["paused"]
+            or not is_active(cron)
             or (cron["revision"], cron["next"]) != (command.revision, command.time)
             or (is_tick and (not cron["aimed"] or command.time > self.model.time))
         ):
@@ -200,10 +210,12 @@ class Crons:
         before, self.declarations[command.session] = self.declarations.get(command.session, {}), declared
         self._activate_newest(before, may_create=False)
         self._activate_newest(declared, may_create=True)
+        self.pools.on_declared(command.session)
         return answers
 
     def on_session_end(self, session: bytes) -> None:
         self._activate_newest(self.declarations.pop(session, {}), may_create=False)
+        self.pools.on_session_end(session)
 
     def _activate_newest(self, names: dict[str, str], *, may_create: bool) -> None:
         alive = {(name, plan) for declared in self.declarations.values() for name, plan in declared.items()}
@@ -216,13 +228,18 @@ class Crons:
                 self.change(name, plan | {"task": bytes.fromhex(plan["task"])}, False)
 
 
+def is_active(cron: dict[str, Any]) -> bool:
+    return not cron["paused"] and cron["retired"] is None
+
+
 def check(txn: ReadTxn, model: Model) -> None:
     views = {cron.name: crons.to_view(txn, cron) for cron in crons.iter_all(txn)}
     assert views.keys() == model.crons.crons.keys()
     for name, cron in model.crons.crons.items():
         shown = views[name]
         assert {field: shown[field] for field in cron["plan"]} == cron["plan"]
-        assert shown["next_ms"] == (cron["next"] if cron["aimed"] and not cron["paused"] else None)
+        assert shown["next_ms"] == (cron["next"] if cron["aimed"] and is_active(cron) else None)
+        assert shown["retired_ms"] == cron["retired"]
         for field in ("by_hand", "last_ms", "runs", "skipped", "missed"):
             assert shown[field] == cron[field], f"{field} of {name}"
         assert shown["last_id"] == (None if cron["was_refused"] else cron["last"])

@@ -141,26 +141,23 @@ def test_invalid_schedule_is_rejected_at_declaration(
     ("expression", "options", "expected_text"),
     [
         ("*/90 * * * *", {}, '"@every 90m"'),
+        ("0 8 */100,1-7 * 1", {}, "MON#1"),
         ("@daily", {"start": START, "end": START.timestamp() - 1}, "before it starts"),
         ("@yearly", {"start": START, "end": START.timestamp() + 60}, "no run"),
         ("@daily", {"misfire": "skip", "grace": 0}, "grace is 0: .*misfire"),
     ],
 )
-def test_misleading_schedule_warns_but_runs(expression: str, options: dict[str, Any], expected_text: str) -> None:
+def test_misleading_schedule_is_rejected(expression: str, options: dict[str, Any], expected_text: str) -> None:
     app = App()
 
     @app.task
     def clean() -> None: ...
 
-    with pytest.warns(RuntimeWarning, match=f"schedule nightly: .*{expected_text}") as warned:
+    with pytest.raises(ConfigError, match=f"schedule nightly: .*{expected_text}"):
         app.cron(expression, name="nightly", **options)(clean)
-    assert warned[0].filename == __file__
-    with memory_broker(start=START) as broker:
-        broker.run(app)
-        broker.advance(1)
-        assert broker.client.get_cron("nightly").expression == expression
-        with pytest.raises(InvalidRequest, match=expected_text):
-            broker.client.set_cron("by-hand", expression, "clean", **options)
+    assert not app.crons
+    with memory_broker(start=START) as broker, pytest.raises(InvalidRequest, match=expected_text):
+        broker.client.set_cron("by-hand", expression, "clean", **options)
 
 
 def test_schedule_needs_a_unique_name_and_a_task() -> None:

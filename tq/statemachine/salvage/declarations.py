@@ -14,7 +14,7 @@ from tq.statemachine.salvage.rows import (
     read_suffixes,
     replace_timers,
 )
-from tq.statemachine.schedules import crons
+from tq.statemachine.schedules import crons, pools
 from tq.statemachine.table_scan import scan
 from tq.store import keys
 from tq.store.tables import Table
@@ -30,6 +30,7 @@ def rebuild(txn: Txn, losses: Losses) -> None:
     _recount_limits(txn, losses)
     _recount_hooks(txn)
     _recount_schedules(txn, losses)
+    pools.recount(txn)
 
 
 def _recount_limits(txn: Txn, losses: Losses) -> None:

@@ -3,8 +3,8 @@
 During a rolling deployment, workers of two versions can declare different definitions of one schedule. Among the
 definitions that open sessions declare, the one whose first declaration is the most recent takes effect. That is the new
 version's during an upgrade, even if old workers still start. After a rollback it is the old version's, even if new
-workers still run. When no session declares a schedule any more, its last definition stays in effect, because schedules
-are only ever removed manually.
+workers still run. When no session declares a schedule any more, its last definition stays in effect, until
+other workers replace those that declared it (``pools.py``).
 
 Declarations for a schedule that was set manually are recorded but have no effect.
 
@@ -22,10 +22,14 @@ from typing import Any, cast
 
 from tq.errors import InvalidRequest, PayloadTooLarge, SessionLost, TqError, Unsupported, to_wire
 from tq.model import cbor
+from tq.model.enums import Feature
 from tq.model.task_spec import check_name
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import CronsDeclare
-from tq.statemachine.schedules import crons
+from tq.statemachine.attempts.session_state import Session
+from tq.statemachine.commands import CronsDeclare, ManifestDeclare
+from tq.statemachine.log_formats import RETIRED_SCHEDULES_FORMAT
+from tq.statemachine.manifests import deploys
+from tq.statemachine.schedules import crons, pools
 from tq.statemachine.schedules.schedule_spec import ScheduleSpec
 from tq.statemachine.table_scan import scan
 from tq.store import keys
@@ -67,15 +71,37 @@ def declare_schedules(ctx: ApplyContext, command: CronsDeclare) -> list[Any] | T
         rejection = _activate_newest(ctx, id, may_create=True)
         if rejection is not None:
             responses[response_index] = to_wire(rejection)
+    if session.id in ctx.manifests.by_session:
+        _join_pool(ctx, session, since_ms=ctx.time_ms)
+    else:
+        pools.disown(txn, list(digests))
     return responses
 
 
-def on_session_end(ctx: ApplyContext, session: bytes) -> None:
-    """Withdraw an ended session's declarations. A schedule may switch to another definition, but is not deleted."""
-    declarations = _read_declarations(ctx.txn, session)
+def declare_manifest(ctx: ApplyContext, command: ManifestDeclare) -> TqError | None:
+    """Store a session's manifest, which is the last declaration of a worker whose code has no schedules."""
+    error = deploys.declare(ctx, command)
+    if error is None:
+        _join_pool(ctx, ctx.sessions[command.session], since_ms=ctx.time_ms)
+    return error
+
+
+def _join_pool(ctx: ApplyContext, session: Session, *, since_ms: int) -> None:
+    """Put a session with a manifest into its pool, unless it has yet to declare its schedules."""
+    has_declared = ctx.txn.get(Table.KEYS, keys.declared_by(session.id)) is not None
+    if ctx.state_format >= RETIRED_SCHEDULES_FORMAT and (has_declared or Feature.NO_SCHEDULES in session.features):
+        pools.join(ctx, session, [id for id, _digest in _read_declarations(ctx.txn, session.id)], since_ms=since_ms)
+
+
+def on_session_end(ctx: ApplyContext, session: Session) -> None:
+    """Withdraw an ended session's declarations. A schedule may switch to another definition, or be retired."""
+    declarations = _read_declarations(ctx.txn, session.id)
     if declarations:
-        ctx.txn.delete(Table.KEYS, keys.declared_by(session))
+        if session.id in ctx.manifests.by_session and not pools.has_pool(ctx.txn, session.id):
+            _join_pool(ctx, session, since_ms=0)  # The session is older than the log format that has pools.
+        ctx.txn.delete(Table.KEYS, keys.declared_by(session.id))
         _withdraw(ctx, declarations)
+    pools.leave(ctx, session.id)
 
 
 def is_declared(txn: ReadTxn, name: str) -> bool:
@@ -135,7 +161,7 @@ def _activate_newest(ctx: ApplyContext, id: bytes, *, may_create: bool = False) 
     existing = crons.find_by_id(ctx.txn, id)
     may_change = may_create if existing is None else not existing.is_manual
     plan = ScheduleSpec(**fields)
-    if not may_change or (existing is not None and existing.plan == plan):
+    if not may_change or (existing is not None and existing.plan == plan and existing.retired_ms is None):
         return None
     result = crons.upsert(ctx, name, plan, by, is_manual=False)
     return result if isinstance(result, TqError) else None

@@ -12,6 +12,7 @@ Invariants:
 - After such a change the next run time is unknown (``is_next_known`` is false). ``next_ms`` is then the time from which
   to search, and the leader supplies the result with CRON_MOVE.
 - The pause, the next run time and the last run belong to the schedule, so they survive a new definition.
+- A retired schedule (``pools.py``) does not run. Declaring, setting or resuming it ends that, like the end of a pause.
 - A run that must wait for earlier runs depends on them. That includes their retries, because a task that will be
   retried has not finished. There can be several earlier runs, because a manual run starts regardless of the others.
 
@@ -19,7 +20,8 @@ Invariants:
 |----------------------------|----------------------------------------------------------------------|
 | KEYS "s", ID               | CBOR array of the ``Schedule`` fields. The ID is a hash of the name  |
 | KEYS "s"                   | the number of schedules                                              |
-| TIMERS CRON, next_ms, ID   | empty. Absent if the schedule is paused or has no further run        |
+| KEYS "tr", ID              | CBOR list of the runs that were unfinished when it was removed       |
+| TIMERS CRON, next_ms, ID   | empty. Absent if the schedule is not active or has no further run    |
 
 Rejected alternatives: computing the next run time while applying the entry, because nodes' time zone data can differ;
 and a next run time that cannot decrease even when the definition changes, because a yearly schedule could then not
@@ -30,7 +32,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import attrs
 
@@ -65,6 +67,7 @@ from tq.statemachine.commands import (
     Submit,
     Timer,
 )
+from tq.statemachine.log_formats import REMOVED_RUNS_FORMAT
 from tq.statemachine.schedules.schedule_spec import ScheduleSpec
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
@@ -79,6 +82,7 @@ from tq.store.txn import ReadTxn
 RAN, SKIPPED, REJECTED, MOVED, STALE = "ran", "skipped", "refused", "moved", "stale"
 """The outcomes of CRON_TICK and CRON_MOVE. A run is skipped if an earlier one is unfinished, or if a task holds its
 unique key."""
+_SWEPT_ROWS: Final = 4
 
 
 class Pause(NamedTuple):
@@ -102,6 +106,7 @@ class Schedule:
         is_manual: Whether a user set the schedule, as opposed to an app declaring it.
         last_ids: The ID of the latest task, preceded by those that were unfinished when it was submitted.
         last_error: The error code if the latest run's task was rejected.
+        retired_ms: When a deploy removed the schedule from the code. It is stored only if it is set.
     """
 
     name: str
@@ -120,6 +125,7 @@ class Schedule:
     runs: int = 0
     skipped: int = 0
     missed: int = 0
+    retired_ms: int | None = None
 
     @property
     def id(self) -> bytes:
@@ -131,9 +137,14 @@ class Schedule:
         return self.last_ids[-1] if self.last_ids else None
 
     @property
+    def is_active(self) -> bool:
+        """Whether the schedule is neither paused nor retired."""
+        return self.paused is None and self.retired_ms is None
+
+    @property
     def timer_ms(self) -> int | None:
-        """The time of the schedule's timer, or None if it is paused or has no further run."""
-        return None if self.paused else self.next_ms
+        """The time of the schedule's timer, or None if it is not active or has no further run."""
+        return self.next_ms if self.is_active else None
 
 
 # ---- Stored rows ----
@@ -200,7 +211,7 @@ def save(ctx: ApplyContext, previous: Schedule | None, schedule: Schedule) -> No
     _update_timer(ctx, previous, schedule)
     fields = [getattr(schedule, field.name) for field in attrs.fields(Schedule)]
     fields[1] = schedule.plan.to_map()  # The second field, `plan`, is stored as a map.
-    txn.put(Table.KEYS, keys.cron(schedule.id), cbor.dumps(fields))
+    txn.put(Table.KEYS, keys.cron(schedule.id), cbor.dumps(fields[:-1] if schedule.retired_ms is None else fields))
 
 
 def _update_timer(ctx: ApplyContext, previous: Schedule | None, schedule: Schedule | None) -> None:
@@ -253,14 +264,30 @@ def upsert(ctx: ApplyContext, name: str, plan: ScheduleSpec, by: str, *, is_manu
             is_manual=is_manual,
             created_ms=now_ms,
             changed_ms=now_ms,
+            last_ids=_take_removed_runs(ctx, name),
         )
         save(ctx, None, schedule)
         return schedule
-    if (existing.plan, existing.is_manual) == (plan, is_manual):
+    if (existing.plan, existing.is_manual, existing.retired_ms) == (plan, is_manual, None):
         return existing
-    schedule = attrs.evolve(_new_revision(ctx, existing), plan=plan, by=by, is_manual=is_manual, changed_ms=ctx.time_ms)
+    revised = _new_revision(ctx, existing) if existing.retired_ms is None else _from_now(ctx, existing)
+    schedule = attrs.evolve(revised, plan=plan, by=by, is_manual=is_manual, changed_ms=ctx.time_ms)
     save(ctx, existing, schedule)
     return schedule
+
+
+def retire(ctx: ApplyContext, schedule: Schedule) -> None:
+    """Stop a schedule whose code is gone, and have the leader log that."""
+    save(ctx, schedule, attrs.evolve(schedule, retired_ms=ctx.time_ms))
+    ctx.dropped_work.retired_schedules.append(schedule.name)
+
+
+def _from_now(ctx: ApplyContext, schedule: Schedule) -> Schedule:
+    """Return a copy of the schedule that is not retired, and whose next run is the first one after now.
+
+    Commands that the leader has already proposed for this schedule carry the old revision, so they will be ignored.
+    """
+    return attrs.evolve(schedule, retired_ms=None, revision=ctx.index, next_ms=ctx.time_ms, is_next_known=False)
 
 
 def _new_revision(ctx: ApplyContext, schedule: Schedule) -> Schedule:
@@ -299,9 +326,33 @@ def remove_schedule(ctx: ApplyContext, command: CronRemove) -> object:
         _update_timer(ctx, schedule, None)
         _add_to_count(ctx, -1)
         ctx.txn.delete(Table.KEYS, keys.cron(schedule.id))
+        _keep_removed_runs(ctx, schedule)
         return None
 
     return _run_once(ctx, command.operation, Op.CRON_REMOVE, apply_change)
+
+
+def _keep_removed_runs(ctx: ApplyContext, schedule: Schedule) -> None:
+    """Store a removed schedule's unfinished runs, so that a new schedule with its name does not overlap them.
+
+    Each new row also deletes a few whose runs have finished, so most of the stored rows are still needed.
+    """
+    txn, key, prefix = ctx.txn, keys.removed_runs(schedule.id), keys.removed_runs()
+    runs = _unfinished_runs(txn, schedule.last_ids) if ctx.state_format >= REMOVED_RUNS_FORMAT else []
+    if not runs:
+        return
+    rows = txn.scan(Table.KEYS, key, keys.prefix_end(prefix), _SWEPT_ROWS)
+    for other_key, raw in rows + txn.scan(Table.KEYS, prefix, key, _SWEPT_ROWS - len(rows)):
+        if not _unfinished_runs(txn, cbor.loads(raw)):
+            txn.delete(Table.KEYS, other_key)
+    txn.put(Table.KEYS, key, cbor.dumps(runs))
+
+
+def _take_removed_runs(ctx: ApplyContext, name: str) -> list[bytes]:
+    key = keys.removed_runs(keys.cron_id(name))
+    raw = ctx.txn.get(Table.KEYS, key)
+    ctx.txn.delete(Table.KEYS, key)
+    return [] if raw is None else list(cbor.loads(raw))
 
 
 def pause_schedule(ctx: ApplyContext, command: CronPause) -> object:
@@ -315,11 +366,8 @@ def pause_schedule(ctx: ApplyContext, command: CronPause) -> object:
         if command.is_paused:
             since_ms = ctx.time_ms if existing.paused is None else existing.paused.since_ms
             save(ctx, existing, attrs.evolve(existing, paused=Pause(command.by, since_ms, command.reason)))
-        elif existing.paused is not None:
-            # Mark the next run time as unknown, so that the leader computes the first one after now. Commands that the
-            # leader has already proposed for this schedule carry the old revision, so they will be ignored.
-            resumed = attrs.evolve(existing, paused=None, revision=ctx.index, next_ms=ctx.time_ms, is_next_known=False)
-            save(ctx, existing, resumed)
+        elif not existing.is_active:
+            save(ctx, existing, attrs.evolve(_from_now(ctx, existing), paused=None))
         return None
 
     return _run_once(ctx, command.operation, Op.CRON_PAUSE, apply_change)
@@ -365,7 +413,7 @@ def tick(ctx: ApplyContext, command: CronTick) -> str | TqError:
     if isinstance(existing, str | TqError):  # The command is outdated (STALE) or invalid.
         return existing
     schedule = attrs.evolve(existing, next_ms=command.next)
-    earlier_runs = [] if existing.plan.overlap == "allow" else _unfinished_runs(ctx.txn, existing)
+    earlier_runs = [] if existing.plan.overlap == "allow" else _unfinished_runs(ctx.txn, existing.last_ids)
     if earlier_runs:
         if existing.plan.overlap == "skip" or any(
             _is_waiting_for_earlier_run(ctx.txn, id) for id in earlier_runs
@@ -375,7 +423,7 @@ def tick(ctx: ApplyContext, command: CronTick) -> str | TqError:
         if existing.plan.overlap == "cancel":
             unfinished = [id for id in earlier_runs if _read_state(ctx.txn, id) not in FINAL_STATES]
             cancel(ctx, Cancel(unfinished, limits.CANCEL_GRACE_MS_DEFAULT))
-            earlier_runs = _unfinished_runs(ctx.txn, existing)
+            earlier_runs = _unfinished_runs(ctx.txn, existing.last_ids)
     schedule, outcome, _error = _submit_run(ctx, schedule, command.id, command.time, earlier_runs)
     save(ctx, existing, schedule)
     return outcome
@@ -454,7 +502,7 @@ def _submit_run(
     - REJECTED: The submission failed for another reason, such as a full queue.
     """
     # The schedule remembers its unfinished tasks and the new one, so that it can detect overlapping runs.
-    last_ids = [*_unfinished_runs(ctx.txn, schedule), id][-limits.CRON_RUNS_SEEN_MAX :]
+    last_ids = [*_unfinished_runs(ctx.txn, schedule.last_ids), id][-limits.CRON_RUNS_SEEN_MAX :]
     task = _keep_queue(ctx, schedule, schedule.plan.build_task(schedule.name, id, time_ms, earlier_runs))
     with nullcontext() if ctx.state_format < replay_only.SCHEDULED_OPTIONS_FORMAT else ctx.use_state_format():
         item = submit(ctx, Submit([task]))[0]
@@ -476,11 +524,11 @@ def _submit_run(
     return attrs.evolve(schedule, last_ms=time_ms, last_error=rejection.code), REJECTED, rejection
 
 
-def _unfinished_runs(txn: ReadTxn, schedule: Schedule) -> list[bytes]:
+def _unfinished_runs(txn: ReadTxn, ids: list[bytes]) -> list[bytes]:
     """Return the runs that are unfinished, or whose handler is still running (``attempts/overruns.py``)."""
     return [
         id
-        for id in schedule.last_ids
+        for id in ids
         if (state := _read_state(txn, id)) is not None
         and (state not in FINAL_STATES or overrun_record.find(txn, overrun_record.TASK + id))
     ]
@@ -510,7 +558,7 @@ def to_view(txn: ReadTxn, schedule: Schedule) -> dict[str, Any]:
     """Return a schedule as clients see it."""
     plan, spec = schedule.plan, parse(schedule.plan.task)
     # If the latest run was rejected, it has no task, and `last_id` would name the task of an earlier run.
-    last_id = None if schedule.last_error else schedule.last_id
+    last_id = None if schedule.last_error or schedule.last_ms is None else schedule.last_id
     # Workers declare the schedules that their app defines. Each declaration counts the worker sessions that made it.
     declarations = [cbor.loads(raw) for _, raw in scan(txn, Table.KEYS, keys.declared(schedule.id))]
     state = _read_state(txn, last_id)
@@ -524,7 +572,8 @@ def to_view(txn: ReadTxn, schedule: Schedule) -> dict[str, Any]:
         "created_ms": schedule.created_ms,
         "changed_ms": schedule.changed_ms,
         "paused": None if schedule.paused is None else schedule.paused._asdict(),
-        "next_ms": schedule.next_ms if schedule.is_next_known and not schedule.paused else None,
+        "next_ms": schedule.next_ms if schedule.is_next_known and schedule.is_active else None,
+        "retired_ms": schedule.retired_ms,
         "workers": sum([session_count for _name, _plan, _position, _worker, session_count in declarations]),
         "last_ms": schedule.last_ms,
         "last_id": last_id,
