@@ -2,26 +2,30 @@
 
     slots    No more tasks run with a concurrency key than its limit allows.
     turns    No task starts while another task with its order key has started and not finished.
+    overruns Neither of these counts an attempt as ended while the broker lists its handler as running.
+    ranks    No task starts after a later one with its order key has completed, because no workload overrides that.
     rate     No interval of log time has more starts with a rate key than its rate and burst allow.
 
-After all tasks have finished, no slot is held and no task waits for a key (``find_leftover_limits``). In a simulation,
-all tasks with the same key specify the same limit.
+Debounced tasks count as having an order key. After all tasks have finished, no slot is held and no task waits for a
+key (``find_leftover_limits``). In a simulation, all tasks with the same key specify the same limit.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from tq.broker.broker import Broker
 from tq.model.enums import EventKind
 from tq.model.rates import parse as parse_rate
 from tq.model.task_spec import Spec, parse
 from tq.sim.checkers.violation import InvariantViolation
+from tq.statemachine.attempts import overrun_record
 from tq.statemachine.limits import key_limit_record
 from tq.statemachine.limits.definitions import NAMED_MARK
 from tq.statemachine.limits.named_limit import read_named_limit
 from tq.statemachine.results import ApplyResult
+from tq.statemachine.tasks import debounce
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -58,43 +62,61 @@ class KeyLimitChecker:
         self._starts: dict[Key, list[tuple[int, bytes]]] = {}  # The recent (time, task ID) starts of each rate key.
         # The specs of the started tasks that have any of these keys, by task ID.
         self._limited: dict[bytes, Spec] = {}
+        self._overruns: set[tuple[bytes, int]] = set()  # The ended attempts of these tasks that still count.
+        self._first_starts: dict[bytes, int | None] = {}  # The order in which the ordered tasks first started.
+        self._completed_starts: dict[Key, int] = {}  # The highest of those among each key's completed tasks.
 
     def watch(self, broker: Broker) -> None:
         """Check the entries that ``broker`` applies. Each entry is checked once, on the first node that applies it."""
         apply: Callable[[ApplyResult], None] = broker.replica.events.on_applied
 
         def on_applied(applied: ApplyResult) -> None:
-            self.check_entry(applied, lambda id: parse(broker.replica.applier.txn.get(Table.SPECS, id) or b""))
+            txn = broker.replica.applier.txn
+            overruns = {(each.id, each.fence) for each in overrun_record.read_all(txn) if each.resources}
+            self.check_entry(applied, lambda id: parse(txn.get(Table.SPECS, id) or b""), overruns)
             apply(applied)
 
         broker.replica.events.on_applied = on_applied  # type: ignore[method-assign]
 
-    def check_entry(self, applied: ApplyResult, get_spec: Callable[[bytes], Spec]) -> None:
-        """Check one entry's events, unless the entry was already checked. Raises ``InvariantViolation``."""
+    def check_entry(
+        self, applied: ApplyResult, get_spec: Callable[[bytes], Spec], overruns: Collection[tuple[bytes, int]] = ()
+    ) -> None:
+        """Check one entry's events, unless the entry was already checked. Raises ``InvariantViolation``.
+
+        ``overruns`` has the task ID and fence of each attempt whose handler counts as running after the entry.
+        """
         # Every node applies the same entry, but the entry must be counted only once.
         if applied.index <= self._last_checked_index:
             return
         self._last_checked_index = applied.index
-        for kind, id, _queue, _type, _fence, _extra in applied.events:
+        self._overruns &= set(overruns)
+        for kind, id, _queue, _type, fence, _extra in applied.events:
             if kind == EventKind.STARTED:
-                spec = get_spec(id)
+                spec = debounce.with_order_key(get_spec(id))
                 if spec.concurrency_key or spec.rate_key or spec.order_key:
                     self._limited[id] = spec
                     self._start(spec, applied.time_ms)
+            elif kind == EventKind.RETRIED:
+                self._first_starts.setdefault(id, None)  # Its first start will not show its rank.
             elif kind in LEASE_END_EVENTS and id in self._limited:
                 self._stop(self._limited[id], EventKind(kind))
+                if (id, fence) in overruns:
+                    self._overruns.add((id, fence))
 
     def _start(self, spec: Spec, now_ms: int) -> None:
         location = f"entry {self._last_checked_index}: task {spec.id.hex()}"
+        overruns = [other for id, _fence in self._overruns if (other := self._limited[id]).queue == spec.queue]
         # The number of running tasks with one concurrency key must not exceed the key's limit.
         if spec.concurrency_key is not None:
             key, limit = spec.concurrency_key
             running = self._running.setdefault((spec.queue, key), set())
             running.add(spec.id)
             self.seen["slots"] += 1
-            if len(running) > limit:
+            if (
+                count := len(running) + sum(other.concurrency_key == spec.concurrency_key for other in overruns)
+            ) > limit:
                 raise InvariantViolation(
-                    f"{location} is one of {len(running)} running with concurrency key {key!r}, whose limit is {limit}"
+                    f"{location} is one of {count} running with concurrency key {key!r}, whose limit is {limit}"
                 )
         # Tasks with one order key run one after another, so the previous task must have finished.
         if spec.order_key is not None:
@@ -104,6 +126,11 @@ class KeyLimitChecker:
                 raise InvariantViolation(
                     f"{location} started before {holder.hex()} finished, which has the same order key"
                 )
+            if any(other.order_key == spec.order_key for other in overruns):
+                raise InvariantViolation(f"{location} started while a handler with its order key was still running")
+            rank = self._first_starts.setdefault(spec.id, len(self._first_starts))
+            if rank is not None and rank < self._completed_starts.get((spec.queue, spec.order_key), 0):
+                raise InvariantViolation(f"{location} started again after a later task with its order key completed")
         # No interval that ends now may contain more starts than the burst plus what the rate allows for that interval.
         if spec.rate_key is not None:
             key, text = spec.rate_key
@@ -134,6 +161,10 @@ class KeyLimitChecker:
             and self._order_key_holders.get((spec.queue, spec.order_key)) == spec.id
         ):
             del self._order_key_holders[spec.queue, spec.order_key]
+        if kind is EventKind.CANCELLED:  # The retry of its group or parent may restart it in any order.
+            self._first_starts[spec.id] = None
+        elif kind is EventKind.COMPLETED and spec.order_key is not None and (rank := self._first_starts[spec.id]):
+            self._completed_starts[spec.queue, spec.order_key] = rank
         if kind is EventKind.RELEASED and spec.rate_key is not None:
             # Each start is a (time, task ID) pair. Remove the latest start of this task.
             starts = self._starts[spec.queue, spec.rate_key[0]]
