@@ -139,8 +139,8 @@ def test_debounced_task_is_overtaken(prices):
         old.retry()
 
 
-@pytest.mark.parametrize("shape", ["group", "chain"])
-def test_workflow_does_not_restart_an_overtaken_task(prices, shape):
+@pytest.mark.parametrize(("shape", "is_saved"), [("group", False), ("chain", False), ("chain", True)])
+def test_workflow_does_not_restart_an_overtaken_task(prices, shape, is_saved):
     prices.rejected = {1}
     first = prices.set.task(1)
     handle = (group([first]) if shape == "group" else first.then(prices.set.task(3))).submit()
@@ -152,7 +152,7 @@ def test_workflow_does_not_restart_an_overtaken_task(prices, shape):
     prices.broker.advance(60)
     assert prices.applied == [2]
     if shape == "chain":
-        handle.retry(out_of_order=True)
+        (prices.app.workflow(handle.id) if is_saved else handle).retry(out_of_order=True)
         handle.result()
         assert prices.applied == [2, 1, 3]
 
