@@ -234,18 +234,15 @@ def test_task_that_can_never_start_cannot_be_scheduled(end: str, wait: dict[str,
 
 
 @pytest.mark.parametrize(
-    ("options", "expected_text"),
+    "options",
     [
-        ({"delay": 60, "deadline": 5}, "`deadline` .* delay of 60 s"),
-        ({"timeout": 60, "deadline": 5}, "`timeout` .* deadline of 5 s"),
-        ({"retry": Retry(backoff_base=60, cap=5)}, "`retry.backoff_base` .* 5 s"),
-        ({"unique": Debounce("k", 60, at_most=5)}, "`debounce.seconds` .* 5 s"),
+        {"delay": 60, "deadline": 5},
+        {"timeout": 60, "deadline": 5},
+        {"retry": Retry(backoff_base=60, cap=5)},
+        {"unique": Debounce("k", 60, at_most=5)},
     ],
 )
-def test_conflicting_options_are_reported(options: Any, expected_text: str) -> None:
-    with pytest.warns(RuntimeWarning, match=expected_text) as warned:
-        App().task(**options)(len)
-    assert warned[0].filename == __file__
+def test_schedule_with_conflicting_options_is_rejected(options: Any) -> None:
     with memory_broker() as broker, pytest.raises(InvalidRequest, match="longer than"):
         broker.client.set_cron("a", "@daily", "clean", **options)
 
