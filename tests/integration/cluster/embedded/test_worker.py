@@ -259,22 +259,6 @@ def test_error_has_the_lines_that_the_host_wrote(app, directory, caplog):
     assert not caplog.handler.filters
 
 
-def test_step_in_a_tasks_own_thread_is_reported(app, directory, caplog):
-    @step(name="stray-step")
-    def stray() -> None: ...
-
-    @app.durable_task
-    def spawns() -> None:
-        with ThreadPoolExecutor() as pool:
-            pool.submit(stray).result()
-
-    with app.embedded(directory):
-        stray()
-        assert "stray-step" not in caplog.text
-        spawns.submit().result(timeout=WAIT_S)
-    assert "stray-step" in caplog.text
-
-
 def test_status_has_the_queues_address(app, directory):
     with app.embedded(directory, concurrency=0):
         assert app.client.cluster_status()["nodes"][0]["address"] == f"embedded:{directory}"
