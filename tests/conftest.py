@@ -17,7 +17,7 @@ from tests.support import default_ports, fork_server, suites
 from tests.support.completeness import CompletenessCheck
 from tests.support.environment import clear_tq_variables
 from tests.support.release_only import is_release_only
-from tests.support.unchecked_histories import unchecked_histories  # noqa: F401 - a fixture
+from tests.support.unchecked_histories import lenient_histories, unchecked_histories  # noqa: F401 - fixtures
 from tq.bench import processes
 from tq.bench.environment import ACCESS_VARIABLES, without_deployment
 from tq.client import notices

@@ -1,4 +1,4 @@
-"""Creates the unchecked step histories that plain tasks began until 0.14.0, and that workers still continue."""
+"""Creates the kinds of step histories that tasks began until 0.14.0, and that workers still continue."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from tq.model.step_record import STRICT_ROW
 from tq.worker.durable.history_rule import HistoryRule
 from tq.worker.durable.step_log import StepLog
 
@@ -31,3 +32,17 @@ def beginning_unchecked_histories() -> Iterator[None]:
 def unchecked_histories() -> Iterator[None]:
     with beginning_unchecked_histories():
         yield
+
+
+@pytest.fixture
+def lenient_histories(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Begin the checked histories of 0.14.0, which are not strict."""
+    apply_rule = StepLog.apply_rule
+
+    def apply_leniently(step_log: StepLog, rule: HistoryRule) -> None:
+        apply_rule(step_log, rule)
+        if STRICT_ROW in step_log._leading_rows:
+            step_log._leading_rows.remove(STRICT_ROW)
+            step_log.history.is_strict = False
+
+    monkeypatch.setattr(StepLog, "apply_rule", apply_leniently)

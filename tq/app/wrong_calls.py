@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from tq.errors import InvalidRequest, InvalidState, NotInHandler
-
-_MISPLACED: Final = "misplaced"
+from tq.worker.durable.refusals import MISPLACED
 
 
 def misplaced_call_error(message: str) -> InvalidState:
     """Return the error for a call that is never allowed at its location in the code, whatever the state of any task."""
-    return InvalidState(message, detail={_MISPLACED: True})
+    return InvalidState(message, detail={MISPLACED: True})
 
 
 def is_wrong_call(error: BaseException) -> bool:
     """Return whether tq has rejected a call because of its arguments or its location in the code."""
     if isinstance(error, InvalidState):
-        return _MISPLACED in error.detail
+        return MISPLACED in error.detail
     return isinstance(error, (InvalidRequest, NotInHandler))

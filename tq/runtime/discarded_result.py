@@ -26,6 +26,7 @@ _CALL_SITES_MAX: Final = 256
 _LOAD_VARIABLE: Final = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME")  # Prefixes of instruction names.
 _LOAD_ATTRIBUTE: Final = ("LOAD_ATTR", "LOAD_METHOD")
 _IGNORED: Final = ("PUSH_NULL", "EXTENDED_ARG", "NOP", "KW_NAMES", "LOAD_CONST")  # They may share the callee's span.
+_KEEPING: Final = ("STORE_", "RETURN_VALUE", "POP_JUMP", "TO_BOOL", "UNARY_NOT", "LIST_APPEND", "FORMAT_")
 _UNKNOWN: Final = object()
 
 
@@ -40,6 +41,12 @@ class Discarded(enum.Enum):
 def is_result_discarded(caller: FrameType) -> Discarded:
     """Return whether the frame ``caller`` discards the result of the Python function that it is currently running."""
     return _is_result_discarded(caller) if CALL_SITES.is_available() else Discarded.NO
+
+
+def is_result_kept(code: CodeType, offset: int) -> bool:
+    """Return whether the code stores, returns or tests the result of the call at ``offset``."""
+    following = next((each.opname for each in dis.get_instructions(code) if each.offset > offset), "")
+    return following.startswith(_KEEPING)
 
 
 def notify_if_dropped(caller: FrameType, result: object, callback: Callable[[], None]) -> None:

@@ -34,6 +34,12 @@ def frames_from(frame: FrameType | None) -> Iterator[FrameType]:
         frame = frame.f_back
 
 
+def inputs_of(frame: FrameType) -> list[object]:
+    """Return the current values of a frame's parameters, or those of its closure if it has no parameters."""
+    names, varargs, _keywords, values = inspect.getargvalues(frame)
+    return [values.get(name) for name in [*names, *filter(None, [varargs])] or frame.f_code.co_freevars]
+
+
 def module_of(frame: FrameType) -> str:
     """Return the name of the module that defines the frame's function."""
     return str(frame.f_globals.get("__name__", ""))

@@ -62,7 +62,7 @@ MUTANTS = (
     ),
     _steps(
         "a retry forgets the results after the error",
-        ("worker/durable/history.py", "attempt_history.reusable[key] = entry._replace(failed_attempt=attempt)", "pass"),
+        ("worker/durable/history.py", "attempt_history.reusable[key] = entry.left_by(attempt)", "pass"),
     ),
     _steps(
         "a retry does not check the failed attempt",

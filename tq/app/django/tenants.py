@@ -22,10 +22,6 @@ def find_tenants() -> dict[str, tuple[Any, bool]]:
     }
 
 
-def with_schema_check(function: Callable[[], Any], _step_name: str) -> Callable[[], Any]:
-    return function
-
-
 def with_tenants(function: Callable[[], Any]) -> Callable[[], Any]:
     """Wrap a function for a new thread, so that its connections have this thread's tenants."""
     tenants = find_tenants()

@@ -47,7 +47,6 @@ class WorkflowInterface(Protocol[H_co]):
     """Task calls that have not been submitted yet. ``Workflow`` documents the members."""
 
     nodes: Nodes
-    _outstanding_in: tuple[bytes, int] | None
 
     @property
     def app(self) -> AppInterface: ...

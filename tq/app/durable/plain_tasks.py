@@ -25,7 +25,12 @@ if TYPE_CHECKING:
     from tq.worker.durable.step_log import StepLog
 
 PAUSES_MAX: Final = 10_000  # For each task type. Beyond it, the pause that has gone longest without a try is forgotten.
-_CAUSES_IN_CODE: Final = (Cause.BLOCKED, Cause.RESEMBLES, Cause.ERROR)  # The others can end without a deploy.
+_CAUSES_IN_CODE: Final = (
+    Cause.BLOCKED,
+    Cause.RESEMBLES,
+    Cause.ERROR,
+    Cause.CHANGED_VALUE,
+)  # The others can end without a deploy.
 
 
 class NotDurable(Fatal):
@@ -95,6 +100,8 @@ class PlainRuns:
                 "Then retry it."
             )
         divergence = step_log.divergence
+        if step_log.error_pause is not None and step_log.error_pause.is_bug:
+            return  # The broker tries such a task again only after a deploy or a resolution.
         if divergence is not None and divergence.cause in _CAUSES_IN_CODE and not step_log.is_dry_run:
             self._pauses[step_log.context.id_bytes] = (step_log.writer.next_unsent_number, divergence)
             if len(self._pauses) > PAUSES_MAX:

@@ -16,7 +16,6 @@ from typing import Any, Final
 
 from tq.app.django.connections import explain_pool_wait, find_django_connections, is_waiting_for_pool
 from tq.app.django.context import with_django_context
-from tq.app.django.tenants import with_schema_check
 from tq.runtime.frames import frames_from, thread_frame
 from tq.system import RealClock
 from tq.util.event_loop import current_loop_library
@@ -66,7 +65,6 @@ def call_with_timeout(function: Callable[[], Any], name: str, timeout_ms: int, n
     The wait for the thread is limited in real time. The call's duration is also measured with ``now_ms``, the worker's
     clock, which is virtual under ``tq.testing``. Exceeding the limit on either clock is a timeout.
     """
-    function = with_schema_check(function, name)
     thread, clock = _StepThread(with_django_context(function), now_ms), RealClock()
     deadline_ms = clock.monotonic_ms() + timeout_ms
     try:

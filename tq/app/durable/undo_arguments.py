@@ -4,21 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from tq.app.arguments import Parameters
 from tq.errors import InvalidRequest
-from tq.util.warn_once import OnceLogger
 
-MISPLACED_MESSAGE: Final = (
-    "tq: the compensation %s receives the positional arguments of %s in the same order, so its parameter `%s` gets "
-    "argument %d, which is not `%s`. Give both functions the same parameters, or pass the arguments by keyword."
-)
 RESOURCE_ADVICE: Final = (
     "A compensation is a task that receives all of its step's arguments, so they must be serializable and fit its "
     "parameters. To use a resource, make the step a method of the resource's class, and give the compensation its own "
     "`resource()` parameter."
 )
-
-_log: Final = OnceLogger()
 
 
 def check_undo(work_name: str, undo: object) -> None:
@@ -38,14 +30,3 @@ def unfit_arguments_error(step_name: str, undo_name: str, cause: InvalidRequest)
         f"{cause.message.removesuffix('.')}. {RESOURCE_ADVICE}",
         detail=cause.detail,
     )
-
-
-def warn_if_misplaced(work: Parameters, undo: Parameters, positional_count: int) -> None:
-    """Warn, once for each pair, if an argument reaches a parameter of ``undo`` that is named like another of ``work``.
-
-    Other names prove nothing, because a compensation may name its parameters freely.
-    """
-    for index, name in enumerate(undo.positional[:positional_count]):
-        if work.positional[index : index + 1] != [name] and (name in work.positional or name in work.keyword):
-            _log.warn((work.name, undo.name), MISPLACED_MESSAGE, undo.name, work.name, name, index + 1, name)
-            return

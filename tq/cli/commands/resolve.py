@@ -66,7 +66,8 @@ def resolve(
     you have deployed fixed code, instead of waiting for the next automatic try.
 
     A task also pauses if its worker cannot decode a value. Use skip to give up an invalid signal or awaited result.
-    A task with pause_on also pauses at a matching error, and continues when you deploy a fix.
+    A task also pauses at a bug, and continues when you deploy a fix. If a step has changed its argument, or a default
+    has changed, use skip to accept that. Use skip too if you have corrected the arguments of a step that failed.
 
     Example: tq resolve 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 use-recorded --all
     """

@@ -4,6 +4,10 @@ A paused task is ``waiting`` with reason DIVERGED. Like a suspended task, it hol
 key and its order key, and can be cancelled or reach its deadline. It is tried again automatically with backoff, because
 fixed code may have been deployed. A run that diverges is not counted as an attempt.
 
+Each try of a task that a *bug* has paused can repeat a step's effects. Such a task is therefore tried again only after
+a worker for its type has started or stopped. Its timer merely checks for that, in case ``on_workers_changed`` has not
+reached it.
+
 Invariants:
 
 - The pause record outlives the automatic tries, so that the backoff grows and the count of paused tasks is steady. It
@@ -17,24 +21,34 @@ Invariants:
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import cache, partial
+from hashlib import blake2b
+from itertools import islice
 from typing import Any, Final
 
 from tq.errors import Conflict, InvalidState, TqError, to_wire
+from tq.model import step_record
 from tq.model.divergence import ACTIONS_WITH_CALL, Action, Divergence, encode_resolution
 from tq.model.enums import EventKind, Outcome, Reason, State
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
-from tq.statemachine.commands import Op, Resolve
+from tq.statemachine.commands import Op, Resolve, Timer
 from tq.statemachine.durable import pause_record, step_log
 from tq.statemachine.durable.pause_record import Pause
+from tq.statemachine.log_formats import BUG_PAUSE_FORMAT
+from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import retry_purge
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.task import Event, Task
-from tq.statemachine.tasks.transitions import emit, load, save, to_pending, to_suspended
+from tq.statemachine.tasks.transitions import emit, load, must_load, save, to_pending, to_suspended
 from tq.statemachine.workflows.dependencies import resume
+from tq.store import keys
+from tq.store.tables import Table
 
 BACKOFF_MS_MIN: Final = 15_000
 BACKOFF_MS_MAX: Final = 900_000
+CHECKED_PAUSES_MAX: Final = 1_000  # When a session opens or ends.
 NO_SUCH_RECORD_ERROR: Final = ["InvalidState", "the worker reported a divergence at a record that does not exist", ""]
 
 
@@ -51,12 +65,14 @@ def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
         pause = Pause(task.fence, tries=1, since_ms=ctx.time_ms, body=body)
     else:  # Only the first pause is added to the attempt history. Automatic retries would push out the real attempts.
         pause = Pause(task.fence, tries=previous.tries + 1, since_ms=previous.since_ms, body=body)
+    if ctx.state_format >= BUG_PAUSE_FORMAT and _is_bug(ctx, task, pause.divergence):
+        pause = pause._replace(workers=_hash_workers(ctx, task.type))
     pause_record.write(ctx, task, pause)
     # From now on, only workers that support durable tasks may claim this task.
     step_log.mark_durable(ctx.txn, task)
     task.attempt -= 1
     task.crashes = 0  # This run ended without a crash.
-    to_suspended(ctx, task, ctx.time_ms + _backoff_ms(task, pause.tries), Reason.DIVERGED)
+    to_suspended(ctx, task, ctx.time_ms + _backoff_ms(task, pause), Reason.DIVERGED)
     # The notification that an awaited task has finished carries the waiting task's position. Assigning a new position
     # keeps notifications for an earlier wait from waking the paused task.
     task.ready_index, task.ready_ordinal = ctx.next_position()
@@ -74,11 +90,47 @@ def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
 
 def on_wake_timer(ctx: ApplyContext, task: Task) -> None:
     """Make a task pending. A paused one will probably diverge again, so it goes to the end of the queue."""
-    if pause_record.is_paused(task):
+    if not pause_record.is_paused(task):
+        resume(ctx, task)
+    elif (pause := pause_record.read(ctx.txn, task.id)) is None or _may_try(
+        pause, partial(_hash_workers, ctx, task.type)
+    ):
         # ``Event.DEPENDENCY`` is the state transition for a task whose wait has ended.
         to_pending(ctx, task, Event.DEPENDENCY)
     else:
-        resume(ctx, task)
+        ctx.txn.delete(Table.TIMERS, keys.timer(Timer.WAKE, task.due_ms, task.id))
+        task.due_ms = ctx.time_ms + _backoff_ms(task, pause)
+        ctx.txn.put(Table.TIMERS, keys.timer(Timer.WAKE, task.due_ms, task.id), b"")
+        save(ctx, task)
+
+
+def on_workers_changed(ctx: ApplyContext) -> None:
+    """Try the tasks that a bug has paused again, if the session that has just opened or ended can run them."""
+    if ctx.state_format < BUG_PAUSE_FORMAT:
+        return
+    hash_workers = cache(partial(_hash_workers, ctx))
+    for key, _value in list(islice(scan(ctx.txn, Table.KEYS, keys.pause()), CHECKED_PAUSES_MAX)):
+        pause = pause_record.read(ctx.txn, key[keys.PAUSE_ID])
+        if pause is not None and pause.workers is not None:
+            task = must_load(ctx, key[keys.PAUSE_ID])
+            if pause_record.is_paused(task) and _may_try(pause, partial(hash_workers, task.type)):
+                to_pending(ctx, task, Event.DEPENDENCY)
+
+
+def _is_bug(ctx: ApplyContext, task: Task, divergence: Divergence) -> bool:
+    [(_time_ms, row)], *_ = step_log.read_page(ctx.txn, task.id, keys.U32.pack(divergence.position), budget_bytes=0)
+    return step_record.is_bug_note(row)
+
+
+def _may_try(pause: Pause, hash_workers: Callable[[], bytes]) -> bool:
+    return pause.workers is None or hash_workers() not in (pause.workers, b"")
+
+
+def _hash_workers(ctx: ApplyContext, type_number: int) -> bytes:
+    """Return a hash of the open sessions that can run tasks of this type, or nothing if there is none."""
+    task_type = ctx.types.names[type_number]
+    ids = sorted([session.id for session in ctx.sessions.values() if task_type in session.types])
+    return blake2b(b"".join(ids), digest_size=8).digest() if ids else b""
 
 
 def is_repeat(ctx: ApplyContext, task: Task, fence: int, body: list[Any]) -> bool:
@@ -175,11 +227,12 @@ def _apply(ctx: ApplyContext, task: Task, divergence: Divergence, action: Action
     return None
 
 
-def _backoff_ms(task: Task, tries: int) -> int:
+def _backoff_ms(task: Task, pause: Pause) -> int:
     """Return the delay before a paused task is tried again. The delay doubles with each try, up to a maximum.
 
     Up to a quarter is subtracted as jitter, taken from the last byte of the task ID. Tasks that one deploy paused
     together are therefore not all tried together.
     """
-    delay_ms = min(BACKOFF_MS_MIN << min(tries - 1, BACKOFF_MS_MAX.bit_length()), BACKOFF_MS_MAX)
+    doublings = min(pause.tries - 1, BACKOFF_MS_MAX.bit_length())
+    delay_ms = min(BACKOFF_MS_MIN << doublings, BACKOFF_MS_MAX) if pause.workers is None else BACKOFF_MS_MAX
     return delay_ms - delay_ms * task.id[-1] // (4 * 256)

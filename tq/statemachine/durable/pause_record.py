@@ -26,6 +26,7 @@ class Pause(NamedTuple):
         since_ms: The log time at which the first of these runs diverged.
         body: The body of the PAUSE outcome.
         deferred: ``[action, call, by, allow_repeat]`` of a resolution that arrived while a try was running, or None.
+        workers: If a bug has paused the task, a hash of the worker sessions that could run it at that time.
     """
 
     fence: int
@@ -33,6 +34,7 @@ class Pause(NamedTuple):
     since_ms: int
     body: list[Any]
     deferred: list[Any] | None = None
+    workers: bytes | None = None
 
     @property
     def divergence(self) -> Divergence:
@@ -57,7 +59,7 @@ def write(ctx: ApplyContext, task: Task, pause: Pause) -> None:
     """Store why a task is paused. Unless it already had such a record, increase its queue's count of paused tasks."""
     if ctx.txn.get(Table.KEYS, keys.pause(task.id)) is None:
         ctx.counts.add(keys.count_paused(task.queue), 1)
-    ctx.txn.put(Table.KEYS, keys.pause(task.id), cbor.dumps(list(pause)))
+    ctx.txn.put(Table.KEYS, keys.pause(task.id), cbor.dumps(list(pause[:-1] if pause.workers is None else pause)))
 
 
 def clear(ctx: ApplyContext, task: Task) -> None:

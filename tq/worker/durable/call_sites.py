@@ -11,7 +11,21 @@ from tq.runtime.frames import current_frames, frames_from, module_of, thread_fra
 from tq.util.event_loop import current_loop_task
 from tq.worker.durable.busy_branches import task_frames
 
-_LIBRARIES: Final = frozenset({"tq", "trio", "anyio", "outcome", "pydantic_ai", "pydantic_graph"})
+_LIBRARIES: Final = frozenset(
+    {
+        "tq",
+        "trio",
+        "anyio",
+        "asgiref",
+        "celery",
+        "kombu",
+        "django",
+        "django_tasks",
+        "outcome",
+        "pydantic_ai",
+        "pydantic_graph",
+    }
+)
 _INVOKING_MODULE: Final = "tq.app.invoke"
 
 
@@ -39,11 +53,15 @@ def blocked_site(thread_id: int, task: Any) -> CallSite | None:
     return _first_site(frames_from(thread_frame(thread_id)) if task is None else reversed(task_frames(task)))
 
 
+def is_application_module(module: str) -> bool:
+    package = module.partition(".")[0]
+    return package not in _LIBRARIES and package not in sys.stdlib_module_names
+
+
 def _first_site(frames: Iterable[FrameType], outermost: FrameType | None = None) -> CallSite | None:
     for frame in frames:
         module = module_of(frame)
-        package = module.partition(".")[0]
-        if package not in _LIBRARIES and package not in sys.stdlib_module_names:
+        if is_application_module(module):
             return CallSite(module, frame.f_code.co_filename, frame.f_lineno)
         # The remaining frames belong to the program that runs the worker or the event loop.
         if frame is outermost or module == _INVOKING_MODULE:

@@ -11,7 +11,7 @@ import pydantic
 import pytest
 
 from tests.support.json_forms import json_codec
-from tq import App, TaskFailed, sleep, step
+from tq import App, sleep, step
 from tq.testing import memory_broker
 
 Field = tuple[Any, dict[str, Any]] | None
@@ -24,10 +24,10 @@ CHANGES: dict[str, tuple[Field, Field, dict[str, Any], str, str]] = {
     "add an empty list": (None, (list[int], {"default_factory": list}), {}, "continues", "continues"),
     "add a generated field": (None, GENERATED, {}, "pauses", "pauses"),
     "keep a generated field": (GENERATED, GENERATED, {}, "continues", "continues"),
-    "change a default": (CONSTANT, (int, {"default": 1}), {}, "continues", "continues"),
-    "remove an unset field": (CONSTANT, None, {}, "continues", "fails"),
-    "remove a set field": (CONSTANT, None, {"extra": 1}, "pauses", "fails"),
-    "remove a generated field": (GENERATED, None, {}, "pauses", "fails"),
+    "change a default": (CONSTANT, (int, {"default": 1}), {}, "needs a deploy", "continues"),
+    "remove an unset field": (CONSTANT, None, {}, "continues", "needs a deploy"),
+    "remove a set field": (CONSTANT, None, {"extra": 1}, "pauses", "needs a deploy"),
+    "remove a generated field": (GENERATED, None, {}, "pauses", "needs a deploy"),
 }
 each_library = pytest.mark.parametrize("library", ["pydantic", "store_defaults", "dataclass", "attrs"])
 
@@ -91,15 +91,15 @@ def deploy(library: str, change: str, callee: str) -> str:
         handle = old.tasks["sell"].submit(cls(number=7, **values))
         broker.advance(30)
         worker.stop()
-        broker.worker(new)
+        worker = broker.worker(new)
         broker.advance(42)
-        is_paused = handle.status().reason == "diverged"
-        if is_paused:
+        divergence = handle.status().divergence
+        effect = "continues" if divergence is None else "pauses" if divergence.held else "needs a deploy"
+        if effect == "pauses":
             broker.client.resolve(handle.id, "use-recorded")
-        try:
-            handle.result()
-        except TaskFailed:
-            return "fails"
-        finally:
-            assert charged == [7]
-    return "pauses" if is_paused else "continues"
+        elif effect == "needs a deploy":
+            worker.stop()
+            broker.worker(old)
+        handle.result()
+        assert charged == [7]
+    return effect

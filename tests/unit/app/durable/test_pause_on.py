@@ -155,8 +155,7 @@ def test_step_uses_its_tries_once() -> None:
         ("child", Fatal("declined"), {}),
         ("step", None, {"give_up_on": NameError}),
         ("step", ConnectionError(), {"pause_on": NameError}),
-        ("step", None, {"pause_on": lambda error: False}),
-        ("result", None, {"pause_on": ()}),
+        ("step", KeyError(), {"pause_on": lambda error: False}),
         ("wait-timeout", None, {}),
         ("body", None, {"deadline": HOUR + 300}),
     ],
@@ -187,7 +186,7 @@ def test_callers_invalid_arguments_do_not_pause() -> None:
     with memory_broker() as broker:
         Shop(broker, "none")
         submitted = broker.client.submit("saga", b'{"acount": "ana"}', content_type="application/json")
-        broker.advance(600)
+        broker.advance(48 * HOUR)
         assert broker.client.get(submitted.id).state == "dead"
 
 

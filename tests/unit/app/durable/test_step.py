@@ -290,13 +290,13 @@ async def in_turn(function: Any, *calls: tuple[Any, ...]) -> None:
         (in_turn, fresh, [("a",), ("a",)], False),
     ],
 )
-def test_ambiguous_concurrent_calls_are_logged(way: Any, function: Any, calls: Any, is_named: bool) -> None:
+def test_ambiguous_concurrent_calls_are_detected(way: Any, function: Any, calls: Any, is_named: bool) -> None:
     async def sell() -> None:
         await way(function, *calls)
 
-    with structlog.testing.capture_logs() as logs:
-        DurableTaskRig(sell, loop="trio" if way is on_trio else "asyncio").result()
-    assert [line["step"] for line in logs] == ["fresh"] * is_named
+    rig = DurableTaskRig(sell, loop="trio" if way is on_trio else "asyncio")
+    rig.result()
+    assert list(rig.context.ensure_step_log().ambiguous_calls.step_names) == ["fresh"] * is_named
 
 
 def test_key_replaces_the_arguments() -> None:

@@ -1,4 +1,4 @@
-"""A deploy that changes the default of a field that a stored result omits is reported, and the new value applies."""
+"""A deploy that changes the default of a field that a stored result omits pauses the task."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def build(field: Any, source: str, codec: Any) -> App:
 
 
 def deploy(caplog, before: Any, after: Any, source: str = "step", codec: Any = None) -> tuple[list[str], Any, str]:
-    """Return the notes of the deploy check, which the worker must log once too, the old history and the result."""
+    """Return the notes of the deploy check, which the worker must act on too, the old history and the result."""
     old, new = build(before, source, codec), build(after, source, codec)
     with memory_broker() as broker:
         worker = broker.run(old)
@@ -109,10 +109,14 @@ def deploy(caplog, before: Any, after: Any, source: str = "step", codec: Any = N
         with read_only(loaded):
             report = replay_history(loaded, history)
         broker.run(new)
+        broker.advance(60)
+        divergence = handle.status().divergence
+        if divergence is not None:
+            broker.client.resolve(handle.id, "skip")
         result = handle.result()
-    logged = [line for line in caplog.messages if "Quote.cents" in line]
-    assert (report.status, len(logged)) == ("ok", len(report.notes))
-    return list(report.notes), history, result
+    logged = [line for line in caplog.messages if "default of `Quote.cents`" in line and "task paused" not in line]
+    assert (report.status, len(logged)) == ("ok" if divergence is None else "diverges", len(report.notes))
+    return [*report.notes, *filter(None, [report.message])], history, result
 
 
 @pytest.mark.parametrize("change", CHANGES)
@@ -137,6 +141,12 @@ def test_string_is_neither_stored_nor_logged(caplog, wrap: Any) -> None:
     assert len(notes) == 1
     assert '"' not in stored["Quote.cents"]
     assert "hunter" not in f"{stored} {notes} {caplog.text}"
+
+
+def test_rotated_credential_does_not_pause(caplog) -> None:
+    old, new = ((dict[str, str], {"password": text}) for text in "ab")
+    notes, _history, _result = deploy(caplog, old, new)
+    assert (len(notes), sum("Quote.cents" in line for line in caplog.messages)) == (1, 1)
 
 
 @pytest.mark.parametrize(("codec", "count"), [(JsonCodec(), 1), (Wrapper(), 0)])

@@ -174,6 +174,10 @@ async def sell_badly(fails: str, place: str) -> Any:
 def test_futile_failure_leaves_time_to_fix_the_code(broker: MemoryBroker, fails: str, place: str, reason: str) -> None:
     handle = sell_badly.submit(fails, place)
     broker.advance(3_600)
+    if (fails, place) == ("type", "function"):  # Only the code can be at fault, so the task pauses.
+        broker.advance(86_400)
+        assert (handle.status().reason, undone()) == ("diverged", [])
+        return
     assert (handle.status().state, handle.status().reason) == ("dead", reason)
     assert undone() == []
     broker.advance(86_400)
@@ -280,31 +284,6 @@ async def books_in_a_step() -> None:
 def test_step_cannot_submit_a_task_with_undo(broker: MemoryBroker) -> None:
     books_in_a_step.submit().result(timeout=5)
     assert done == ["refused"]
-
-
-@pytest.mark.parametrize("how", ["step", "child", "keywords", "other names"])
-def test_swapped_parameters_are_reported_once(how, caplog):
-    app = App()
-
-    def move(source: str, target: str) -> None: ...
-
-    def swapped(target: str, source: str) -> None: ...
-
-    def renamed(old: str, new: str) -> None: ...
-
-    undo = app.task(name=f"unmove-{how[0]}")(renamed if how == "other names" else swapped)
-    child = app.task(name="move")(move).options(undo=undo)
-    work = child.submit if how == "child" else step(name="move", undo=undo)(move)
-
-    @app.durable_task(name="saga")
-    def saga() -> None:
-        for target in "bc":
-            work(source="a", target=target) if how == "keywords" else work("a", target)
-
-    with memory_broker() as broker:
-        broker.run(app)
-        saga.submit().result()
-    assert ["`target`" in message for message in caplog.messages] == ([True] if how in ("step", "child") else [])
 
 
 @pytest.mark.parametrize("how", ["by position", "by keyword", "without a key", "as a method"])

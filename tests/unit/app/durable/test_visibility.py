@@ -163,6 +163,7 @@ def test_compensations_share_one_read_of_a_long_history(work, monkeypatch):
         ("plain caller", False),
     ],
 )
+@pytest.mark.usefixtures("lenient_histories")
 def test_direct_call_that_replays_repeat_is_reported_once(case, is_mistake, runtime, caplog, monkeypatch):
     monkeypatch.setattr(direct_calls, "_REPEATED_CALLS", OnceLogger())
     app = App(runtime=runtime)
@@ -209,6 +210,7 @@ def test_direct_call_that_replays_repeat_is_reported_once(case, is_mistake, runt
     assert len([record for record in caplog.records if "directly" in record.getMessage()]) == is_mistake
 
 
+@pytest.mark.usefixtures("lenient_histories")
 def test_log_handler_that_submits_the_warning_does_not_pause_the_replay(monkeypatch):
     app, alerts = App(), []
     alert, pure = app.task(name="alert")(lambda: alerts.append(1)), app.task(name="pure")(lambda: None)
@@ -231,6 +233,7 @@ def test_log_handler_that_submits_the_warning_does_not_pause_the_replay(monkeypa
 
 
 @pytest.mark.parametrize("kind", ["def", "async def", "batch"])
+@pytest.mark.usefixtures("lenient_histories")
 def test_direct_call_uses_a_patched_function(kind, monkeypatch):
     app = App(runtime="asyncio")
 

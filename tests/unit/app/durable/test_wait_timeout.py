@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
 
-from tq import App, Retry
+from tq import App, Retry, WaitTimeout
 from tq.testing import memory_broker
 
 app = App()
@@ -14,12 +16,23 @@ paid = app.signal("paid", int)
 answer = app.promise("answer", int)
 
 
+@contextmanager
+def retried() -> Iterator[None]:
+    """Replace the timeout, which by itself would end the task's attempts."""
+    try:
+        yield
+    except WaitTimeout as error:
+        raise ConnectionError from error
+
+
 def wait(kind: str) -> int:
-    return paid.receive(timeout=60) if kind == "signal" else answer.task(key="k").result(timeout=60)
+    with retried():
+        return paid.receive(timeout=60) if kind == "signal" else answer.task(key="k").result(timeout=60)
 
 
 async def await_(kind: str) -> int:
-    return await (paid.areceive(timeout=60) if kind == "signal" else answer.task(key="k").aresult(timeout=60))
+    with retried():
+        return await (paid.areceive(timeout=60) if kind == "signal" else answer.task(key="k").aresult(timeout=60))
 
 
 RETRY = Retry(max_attempts=2, backoff_base=100, jitter=0)

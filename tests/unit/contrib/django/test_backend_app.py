@@ -93,7 +93,7 @@ wording = "first"
 
 
 @pytest.fixture
-def deduplication() -> Iterator[None]:
+def deduplication(lenient_histories: None) -> Iterator[None]:
     with with_options(deduplicate_replays=True):
         yield
 
@@ -117,8 +117,10 @@ async def follow_up_async() -> None:
     await sleep(10 * DAY)
 
 
-@pytest.mark.usefixtures("deduplication")
-def test_replays_repeat_no_submission_even_after_its_retention(broker: MemoryBroker) -> None:
+@pytest.mark.parametrize("is_old_history", [False, True])
+def test_replays_repeat_no_submission_even_after_its_retention(broker, request, is_old_history) -> None:
+    if is_old_history:
+        request.getfixturevalue("deduplication")
     follow_up.submit(2)
     follow_up_async.submit()
     broker.advance(DAY)
@@ -157,7 +159,8 @@ def flush() -> None:
     sleep(DAY)
 
 
-def test_by_default_no_call_is_dropped_and_a_replay_warns_once(
+@pytest.mark.usefixtures("lenient_histories")
+def test_old_history_drops_no_call_and_a_replay_warns_once(
     broker: MemoryBroker, caplog: pytest.LogCaptureFixture
 ) -> None:
     submission._REPLAYS._reported.clear()
@@ -201,6 +204,7 @@ def test_replay_recognizes_a_set_in_another_order() -> None:
     assert calls == [{0, 8}]
 
 
+@pytest.mark.usefixtures("lenient_histories")
 def test_plain_task_that_continues_with_its_remaining_rows_submits_each_of_them() -> None:
     own, rows = TqBackend("rows", {"OPTIONS": {"deduplicate_replays": True}}).app, ["ana", "ana"]
 
@@ -232,6 +236,7 @@ class SaltedPickle:
         return pickle.loads(data[8:])
 
 
+@pytest.mark.usefixtures("lenient_histories")
 def test_call_that_a_replay_cannot_recognize_is_submitted() -> None:
     own = TqBackend("salted", {"OPTIONS": {"deduplicate_replays": True}}).app
 
@@ -260,6 +265,31 @@ def test_changed_call_is_not_submitted_by_a_dry_run_and_is_reported_by_a_replay(
     assert "second" not in calls
     broker.advance(9 * DAY)
     assert [record.levelname for record in caplog.records if record.name == "tq.contrib.django"] == ["WARNING"]
+
+
+def test_changed_call_pauses_the_task(broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> None:
+    handle = follow_up.submit(1)
+    broker.advance(DAY)
+    monkeypatch.setitem(globals(), "wording", "second")
+    broker.advance(9 * DAY + 20)
+    assert (handle.status().divergence.may_repeat, Counter(calls)) == ((remind.module_path,), {"first": 1, 1: 1})
+
+
+@app.durable_task
+def in_transaction(is_committed: bool) -> list[str]:
+    with transaction.atomic():
+        ids = [remind.enqueue("inside").id, remind.enqueue("inside").id]
+        transaction.set_rollback(not is_committed)
+    sleep(DAY)
+    remind.enqueue(ids)
+    sleep(DAY)
+    return ids
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_call_in_a_transaction_is_recorded(broker: MemoryBroker, is_committed: bool) -> None:
+    ids = in_transaction.submit(is_committed).result()
+    assert (calls, len(set(ids))) == ([*["inside"] * 2 * is_committed, ids], 2)
 
 
 # ---- Declarations ------------------------------------------------------------------------------------

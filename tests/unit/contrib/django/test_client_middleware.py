@@ -154,14 +154,16 @@ def test_send_with_start_in_a_transaction_is_reported(caplog):
     assert "`send_with_start()` does not wait for the transaction" in caplog.text
 
 
-def test_an_undo_that_on_commit_ignores_is_reported(caplog):
+def test_an_undo_that_on_commit_would_ignore_pauses_the_task():
     app = App()
     book, release = app.task(name="middleware.book")(lambda: None), app.task(name="release")(lambda: None)
     trip = app.durable_task(name="trip")(lambda: on_commit(book.options(undo=release)).submit())
     with memory_broker() as broker:
         broker.run(app)
-        trip.submit().result()
-    assert "ignores the `undo` of task middleware.book" in caplog.text
+        handle = trip.submit()
+        broker.advance(5)
+        assert handle.status().divergence.recorded == book.name
+        assert broker.client.list(type=book.name).tasks == []
 
 
 @pytest.mark.parametrize("middleware", [[], [RequestId()]], ids=["plain", "volatile header"])

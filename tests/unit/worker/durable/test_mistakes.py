@@ -59,12 +59,15 @@ async def makes_mistake(mistake: str) -> None:
         ("none", []),
     ],
 )
-def test_mistake_is_logged_and_the_task_completes(mistake: str, names: list[str]) -> None:
+@pytest.mark.usefixtures("lenient_histories")
+def test_mistake_in_an_old_history_is_only_logged(mistake: str, names: list[str], caplog: Any) -> None:
     with structlog.testing.capture_logs() as logs, memory_broker() as broker:
         broker.run(app)
         makes_mistake.submit(mistake).result(timeout=10)
         broker.advance(2)
-    assert [entry["step"] for entry in logs if "step" in entry] == names
+    reports = [entry["step"] for entry in logs if "step" in entry] or caplog.messages
+    assert len(reports) == len(names)
+    assert all(name in report for name, report in zip(names, reports, strict=True))
 
 
 @step(undo=child)

@@ -1,4 +1,4 @@
-"""Warns when the replay of a durable task sends a Celery task again."""
+"""Keeps the replays of a durable task from sending a Celery task again."""
 
 from __future__ import annotations
 
@@ -11,13 +11,22 @@ from tq.util.submission_log import get_submission_logger
 log: Final = get_submission_logger("tq.contrib.under_celery.replays")
 
 
-def warn_if_replaying(name: object) -> None:
-    """Warn, once for each task name, if a replay has sent the Celery task ``name`` outside a step."""
+def check_replays(name: object) -> None:
+    """Pause a durable task that is about to send the Celery task ``name`` outside a step.
+
+    Other replays may already depend on such a call. They get one warning for each task name.
+    """
     if "tq.app.durable.context" not in sys.modules:  # A process that only uses Celery must not load tq's worker.
         return
     from tq.app.durable.context import context_outside_step
+    from tq.worker.durable.refusals import refuse
 
-    if (context := context_outside_step()) is not None and context.is_rerun:
+    if (context := context_outside_step()) is None or (step_log := context.step_log) is None:
+        return
+    if step_log.is_durable and step_log.history.is_strict:
+        message = f"Celery task {name} is sent outside a step, so every replay would send it again. Send it in a step."
+        refuse(context, str(name), message)
+    if context.is_rerun:
         _warn_once(str(name))
 
 

@@ -1,0 +1,489 @@
+"""A mistake pauses its task before it has an effect, and a bug or an expired wait compensates only when it should."""
+
+import asyncio
+import gc
+from collections import defaultdict, deque
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from dataclasses import dataclass, field, make_dataclass
+from datetime import datetime
+from threading import Lock
+from typing import Any, NamedTuple
+
+import anyio
+import attrs
+import pydantic
+import pytest
+
+from tests.unit.app.durable.deployment import Deployment
+from tq import App, Conflict, Retry, WaitTimeout, now, resource, sleep, step
+from tq.model import step_record
+from tq.model.divergence import Cause
+from tq.testing import memory_broker
+
+pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+
+
+class Shop:
+    """An app whose task ``sell`` charges with a compensation, and then awaits ``body(shop)``."""
+
+    def __init__(self, body, effects=None, **options):
+        self.app = app = App(runtime="asyncio")
+        self.effects = effects = [] if effects is None else effects
+        self.shipped = app.signal("shipped", str)
+        self.approval = app.promise("approval", bool)
+        self.mail = app.task(name="mail")(lambda: effects.append("mail"))
+        refund = app.task(name="refund")(lambda: effects.append("refund"))
+
+        async def do(name: str = "charge") -> None:
+            effects.append(name)
+
+        self.amail = app.task(name="amail")(do)
+        self.do, charge = step(name="do")(do), step(name="charge", undo=refund)(do)
+
+        @app.durable_task(name="sell", **options)
+        async def sell() -> None:
+            await charge()
+            await body(self)
+
+        self.sell = sell
+
+    def run(self, broker, seconds=600):
+        self.worker = broker.run(self.app)
+        self.handle = self.sell.submit()
+        broker.advance(seconds)
+        return self.handle.status()
+
+
+# ---- Calls -------------------------------------------------------------------------------------------
+
+
+async def direct_call(shop):
+    shop.mail()
+
+
+async def direct_async_call(shop):
+    await shop.amail("mail")
+
+
+async def discarded_step(shop):
+    shop.do("a")
+    await shop.do("next")
+
+
+async def discarded_expression(shop):
+    {"a": shop.do}["a"]("a")
+    await shop.do("next")
+
+
+async def discarded_task(shop):
+    shop.mail.task()
+    await shop.do("next")
+
+
+async def kept_step(shop):
+    _receipt = shop.do("a")
+
+
+async def asserted_step(shop):
+    assert shop.do("a")
+
+
+async def listed_steps(shop):
+    return [shop.do(name) for name in "ab"]
+
+
+async def background_step(shop):
+    shop.background = asyncio.create_task(shop.do("a"))
+
+
+async def blocking_submission_on_trio(shop):
+    shop.mail.submit()
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        *(direct_call, direct_async_call, discarded_step, discarded_expression, discarded_task),
+        *(kept_step, asserted_step, listed_steps, background_step, blocking_submission_on_trio),
+    ],
+)
+def test_wrong_call_pauses_at_its_line(body):
+    shop = Shop(body, runtime="trio" if body is blocking_submission_on_trio else "asyncio")
+    with memory_broker() as broker:
+        divergence = shop.run(broker).divergence
+    assert shop.effects == ["charge"]
+    assert f"test_pausing_mistakes.py:{body.__code__.co_firstlineno + 1}:" in divergence.detail
+
+
+async def closed_step(shop):
+    shop.do("a").close()
+
+
+async def early_end_of_list(shop):
+    for call in [shop.do(name) for name in "ab"]:
+        await call
+        break
+
+
+async def race_with_delayed_step(shop):
+    async def later(call):
+        await asyncio.sleep(10)
+        await call
+
+    backup = asyncio.create_task(later(shop.do("b")))
+    await asyncio.create_task(shop.do("a"))
+    backup.cancel()
+
+
+async def cancelled_step(shop):
+    asyncio.create_task(shop.do("a")).cancel()
+
+
+async def plain_function(shop):
+    shop.mail.function()
+
+
+@pytest.mark.parametrize(
+    "body", [closed_step, early_end_of_list, race_with_delayed_step, cancelled_step, plain_function]
+)
+def test_deliberately_unused_call_completes(body):
+    with memory_broker() as broker:
+        assert Shop(body).run(broker, 5).state == "completed"
+    gc.collect()  # Python warns about the unused coroutines here, and not in a later test.
+
+
+@pytest.mark.parametrize("continued_by_old_worker", [False, True])
+def test_older_history_keeps_its_mistakes(continued_by_old_worker):
+    app, task, calls = App(runtime="trio"), Deployment(), []
+    mail = app.task(name="mail")(lambda: calls.append("mail"))
+
+    @step(name="add")
+    async def add(items: list[int]) -> None:
+        items.append(1)
+
+    async def begin() -> None:
+        await step(name="first")(_nothing)()
+
+    async def sell() -> list[int]:
+        await step(name="first")(_nothing)()
+        mail()
+        add([])
+        await add(items := [])
+        return items
+
+    task.completes(begin)
+    kept = [step_record.STRICT_ROW] * continued_by_old_worker
+    task.rows = [row for row in task.rows if row[1] in kept or not step_record.is_start_record(row[1])]
+    assert (task.completes(sell), calls) == ([1], ["mail"])
+
+
+async def _nothing() -> None: ...
+
+
+# ---- Arguments ---------------------------------------------------------------------------------------
+
+
+@dataclass
+class Cart:
+    items: list[int] = field(default_factory=list)
+    total: float = float("nan")
+
+
+@attrs.frozen
+class FrozenCart:
+    items: list[int] = attrs.Factory(list)
+
+
+class Model(pydantic.BaseModel, extra="allow"):
+    items: list[int] = []
+
+
+class Pair(NamedTuple):
+    items: list[int]
+
+
+CHANGES = {
+    "dict": (lambda: {"total": 1}, lambda value: value.update(total=2)),
+    "type": (lambda: {"total": 1}, lambda value: value.update(total=True)),
+    "nested": (lambda: ({"a": [[]]},), lambda value: value[0]["a"][0].append(1)),
+    "list": (lambda: [2, 1], list.sort),
+    "set": (set, lambda value: value.add(1)),
+    "deque": (lambda: deque([[1]]), deque.pop),
+    "defaultdict": (lambda: defaultdict(int), lambda value: value["a"]),
+    "field": (Cart, lambda value: setattr(value, "total", 1)),
+    "extra": (Model, lambda value: setattr(value, "note", "a")),
+    **{
+        cls.__name__: (lambda cls=cls: cls(items=[]), lambda value: value.items.append(1))
+        for cls in (Cart, FrozenCart, Model, Pair)
+    },
+}
+
+
+@pytest.mark.parametrize("kind", CHANGES)
+@pytest.mark.parametrize("is_changed", [True, False])
+def test_changed_argument_pauses_until_it_is_accepted(kind, is_changed):
+    (create, change), calls = CHANGES[kind], []
+
+    @step(name="edit", key="a")
+    async def edit(value: Any) -> None:
+        calls.append(change(value) if is_changed else None)
+
+    async def body(shop):
+        await edit(value=create())
+        await shop.do("next")
+
+    shop = Shop(body)
+    with memory_broker() as broker:
+        divergence = shop.run(broker, 100).divergence
+        if is_changed:
+            assert (divergence.cause, shop.effects) == (Cause.CHANGED_VALUE, ["charge"])
+            broker.client.resolve(shop.handle.id, "skip")
+        shop.handle.result(timeout=10)
+    assert (len(calls), shop.effects) == (1, ["charge", "next"])
+
+
+def test_fixed_step_continues_with_its_stored_result():
+    async def changing(order: dict[str, int]) -> int:
+        order["total"] -= 10
+        return order["total"]
+
+    async def fixed(order: dict[str, int]) -> int:
+        raise AssertionError
+
+    def version(discount):
+        async def sell() -> list[int]:
+            order = {"total": 100}
+            return [await step(name="discount")(discount)(order), order["total"]]
+
+        return sell
+
+    task = Deployment()
+    assert task.pauses(version(changing)) == task.pauses(version(changing))
+    assert step_record.GUARD_ROW in [row for _time_ms, row in task.rows]
+    assert task.completes(version(fixed)) == [90, 100]
+
+
+def test_shared_objects_are_neither_copied_nor_checked():
+    app, seen = App(runtime="asyncio"), []
+    cache, client, cart = {"rows": []}, {"lock": Lock(), "calls": 0}, Cart()
+    app.resource("cache")(lambda: cache)
+
+    @step(name="use", key="a")
+    async def use(self: Cart, cache: Any, rows: Any, client: Any, progress: list[int]) -> None:
+        self.total = cache["hits"] = client["calls"] = 1
+        rows.append(1)
+        await asyncio.sleep(2)
+        seen.extend(progress)
+
+    @app.durable_task(name="job")
+    async def job(cache: Any = resource()) -> None:
+        progress = [0]
+        using = asyncio.create_task(use(cart, cache, cache["rows"], client, progress))
+        await asyncio.sleep(1)
+        progress.append(1)
+        await using
+
+    with memory_broker() as broker:
+        broker.run(app)
+        job.submit().result(timeout=10)
+    assert (cart.total, cache, client["calls"], seen) == (1, {"rows": [1], "hits": 1}, 1, [0])
+
+
+@pytest.mark.parametrize("timeout", [None, 5])
+def test_each_try_gets_the_original_arguments(timeout):
+    app, seen = App(), []
+
+    @step(name="notify", retry=Retry(max_attempts=3, backoff_base=0.1), timeout=timeout)
+    def notify(names: list[str]) -> None:
+        seen.append(list(names))
+        if len(seen) < 3:
+            raise ConnectionError(names.pop())
+
+    job = app.durable_task(name="job")(lambda: notify(["a", "b"]))
+    with memory_broker() as broker:
+        broker.run(app)
+        job.submit().result(timeout=10)
+    assert seen == [["a", "b"]] * 3
+
+
+@pytest.mark.parametrize("old_fields", [[("id", int)], [("id", str), ("is_gift", bool)]], ids=["removed", "retyped"])
+def test_undecodable_arguments_pause_a_started_task(old_fields):
+    def version(cls):
+        app = App()
+
+        @app.durable_task(name="sell")
+        def sell(order: cls) -> None:
+            sleep(60)
+
+        return app, sell
+
+    new_class = make_dataclass("Order", [("id", int), ("is_gift", bool)])
+    (new, sell), (old, _) = version(new_class), version(make_dataclass("Order", old_fields))
+    with memory_broker() as broker:
+        worker = broker.run(new)
+        handle = sell.submit(new_class(1, True))
+        broker.advance(5)
+        worker.stop()
+        worker = broker.worker(old)
+        broker.advance(3600)
+        assert handle.status().divergence.cause == Cause.ERROR
+        worker.stop()
+        broker.worker(new)
+        handle.result(timeout=1000)
+
+
+# ---- Other branches ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("mistake", ["pause_on", "direct call", "changed argument"])
+@pytest.mark.parametrize("runtime", ["asyncio", "trio"])
+def test_pause_lets_sibling_steps_finish(mistake, runtime):
+    @step(name="edit")
+    async def edit(items: list[int]) -> None:
+        if mistake == "pause_on":
+            raise AttributeError
+        items.append(1)
+
+    async def body(shop):
+        @step(name="upload")
+        async def upload() -> None:
+            shop.effects.append("upload")
+            await anyio.sleep(5)
+
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(upload)
+            await anyio.sleep(1)
+            await (shop.amail() if mistake == "direct call" else edit([]))
+
+    shop = Shop(body, pause_on=AttributeError, runtime=runtime)
+    with memory_broker() as broker:
+        assert shop.run(broker).divergence is not None
+    assert shop.effects == ["charge", "upload"]
+
+
+@pytest.mark.parametrize("wrap", [int, str, lambda item: {"id": item}, lambda item: (item, object())])
+def test_threads_receive_their_own_readings_in_any_order(wrap: Any) -> None:
+    rig, items = Deployment(), [0, 1]
+
+    def read(item: Any) -> datetime:
+        rig.now += 1_000
+        return now()
+
+    def job() -> list[datetime]:
+        with ThreadPoolExecutor(1) as pool:
+            readings = {item: pool.submit(copy_context().run, read, wrap(item)).result() for item in items}
+        items.reverse()
+        return [readings[0], readings[1]]
+
+    rig.now = 1_000
+    first = rig.completes(job)
+    assert first[0] < first[1]
+    assert rig.completes(job) == first
+
+
+# ---- Reasons to compensate ---------------------------------------------------------------------------
+
+
+def raising(error, place, is_fixed=False):
+    async def body(shop):
+        async def ship() -> None:
+            shop.effects.append("ship")
+            if not is_fixed:
+                raise error
+
+        if place == "group":
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(step(name="ship")(ship)())
+        elif place == "caught":
+            with pytest.raises(type(error)):
+                await step(name="ship")(ship)()
+        else:
+            await (step(name="ship")(ship) if place == "step" else ship)()
+
+    return body
+
+
+@pytest.mark.parametrize(
+    ("error", "place"),
+    [
+        *[(cls(), "function") for cls in (NameError, ImportError, AttributeError)],
+        *[(TypeError(), p) for p in ("step", "group")],
+    ],
+)
+def test_bug_pauses_a_saga_until_its_workers_change(error, place):
+    shop = Shop(raising(error, place))
+    with memory_broker() as broker:
+        assert shop.run(broker, 7200).divergence.cause == Cause.ERROR
+        assert shop.effects == ["charge", "ship"]
+        broker.client.resolve(shop.handle.id, "retry")
+        broker.advance(7200)
+        assert shop.effects == ["charge", "ship", "ship"]
+        other = App()
+        other.task(name="other")(lambda: None)
+        broker.worker(other)
+        shop.worker.stop()
+        broker.advance(1)
+        broker.worker(Shop(raising(error, place, is_fixed=True), shop.effects).app)
+        shop.handle.result(timeout=5)
+    assert shop.effects == ["charge", "ship", "ship", "ship"]
+
+
+@pytest.mark.parametrize(
+    ("error", "place", "options", "state"),
+    [
+        (TypeError(), "caught", {}, "completed"),
+        (TypeError(), "step", {"give_up_on": TypeError}, "dead"),
+        (TypeError(), "step", {"deadline": 60}, "dead"),
+        (KeyError(), "step", {"retry": Retry(max_attempts=2)}, "dead"),
+    ],
+)
+def test_other_ends_are_not_paused(error, place, options, state):
+    shop = Shop(raising(error, place), **options)
+    with memory_broker() as broker:
+        assert (shop.run(broker).state, "refund" in shop.effects) == (state, state == "dead")
+
+
+@step
+async def poll() -> None:
+    raise WaitTimeout("the provider is slow")
+
+
+async def wait_for_handle(shop):
+    await (await shop.mail.options(delay=9000).asubmit()).aresult(timeout=10)
+
+
+WAITS = {
+    "signal": lambda shop: shop.shipped.areceive(timeout=10),
+    "child": lambda shop: shop.mail.options(delay=9000).task().aresult(timeout=10),
+    "promise": lambda shop: shop.approval.task().aresult(timeout=10),
+    "handle": wait_for_handle,
+    "step": lambda shop: poll(),
+}
+
+
+@pytest.mark.parametrize("wait", WAITS)
+def test_expired_wait_is_not_retried(wait):
+    shop = Shop(WAITS[wait], retry=Retry(backoff_base=600, cap=600))
+    with memory_broker() as broker:
+        assert (shop.run(broker, 100).state == "dead", "refund" in shop.effects) == (wait != "step",) * 2
+
+
+@pytest.mark.parametrize("is_caught", [False, True])
+def test_key_of_another_type_pauses_until_it_is_free(is_caught):
+    async def body(shop):
+        try:
+            await shop.mail.options(unique="a").asubmit()
+        except Conflict:
+            if not is_caught:
+                raise
+        await sleep(600)
+
+    shop = Shop(body)
+    with memory_broker() as broker:
+        broker.use(shop.app)
+        shop.amail.options(unique="a", delay=300).submit("holder")
+        assert (shop.run(broker, 200).divergence is None) == is_caught
+        assert len(broker.client.export_history(shop.handle.id)["rows"]) < 10
+        shop.handle.result(timeout=2000)
+    assert shop.effects == ["charge", "holder", *["mail"] * (not is_caught)]

@@ -1,0 +1,199 @@
+"""Gives each try of a step its own copy of the arguments, and detects a step that has changed them.
+
+A replay skips the step, and so could not repeat such a change. Only the step can reach its copy, so a change by another
+branch is never attributed to it.
+
+Only plain data is copied. An argument that contains anything else, such as a client, is passed as it is. So are
+``self``, the task's resources, and the objects of tq and Pydantic AI, which are meant to be shared.
+"""
+
+from __future__ import annotations
+
+import copy
+import enum
+import sys
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import tzinfo
+from inspect import unwrap
+from itertools import islice
+from types import CodeType
+from typing import TYPE_CHECKING, Any, Final
+
+from tq.app.durable.step_keys import digest
+from tq.app.serialization.pydantic_models import is_model
+from tq.app.serialization.roundtrip import field_names
+from tq.runtime.code_hash import hash_code
+from tq.worker.durable.call_sites import CallSite
+from tq.worker.durable.unreadable import pause_at_changed_value
+
+if TYPE_CHECKING:
+    from tq.worker.durable.step_log import StepLog
+
+SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
+RESOURCE_PARTS_MAX: Final = 100  # The attributes or items of each resource that count as resources too.
+_MAPPINGS: Final = (dict, defaultdict, OrderedDict, Counter)
+_SHARED_PACKAGES: Final = ("tq", "pydantic_ai")
+_UNSET: Final = object()
+
+
+class _NotData(Exception):
+    """A value contains an object that tq cannot serialize."""
+
+
+class StepArguments:
+    """The arguments of one step call, as they were when the call was made."""
+
+    def __init__(
+        self,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        names: list[str],
+        resources: Iterable[object],
+        *,
+        is_strict: bool,
+    ) -> None:
+        """``names`` are the positional parameters. Unless ``is_strict``, the first try gets the caller's objects."""
+        self._args, self._kwargs, self._names = args, kwargs, names
+        self._is_strict = is_strict
+        self._shared = {id(part): part for resource in resources for part in _resource_parts(resource)}
+        self._has_tried = False
+        self._originals: dict[int | str, Any] = {}  # The mutable arguments, by position or keyword.
+        self._latest: dict[int | str, Any] = {}  # The copies that the latest try has received.
+        copies = dict(self._shared)
+        for slot, value in (*enumerate(args), *kwargs.items()):
+            if slot == 0 and names[:1] in (["self"], ["cls"]):
+                continue
+            try:
+                if (original := _copy(value, copies)) is not value:
+                    self._originals[slot] = original
+            except (_NotData, RecursionError):
+                continue
+
+    def call(self, function: Callable[..., Any]) -> Any:
+        """Make one try."""
+        is_first_try, self._has_tried = not self._has_tried, True
+        if is_first_try and not self._is_strict:
+            return function(*self._args, **self._kwargs)
+        copies = dict(self._shared)
+        self._latest = latest = {slot: _copy(value, copies) for slot, value in self._originals.items()}
+        args = [latest.get(index, value) for index, value in enumerate(self._args)]
+        return function(*args, **{name: latest.get(name, value) for name, value in self._kwargs.items()})
+
+    def find_changed(self) -> str | None:
+        """Return the name of an argument that the latest try has changed, if the history enforces that."""
+        for slot, value in self._latest.items() if self._is_strict else ():
+            if not _is_same(self._originals[slot], value):
+                return slot if isinstance(slot, str) else self._names[slot] if slot < len(self._names) else "*args"
+        return None
+
+
+def _resource_parts(resource: object) -> Iterator[object]:
+    yield resource
+    parts = resource if type(resource) is dict else getattr(resource, "__dict__", {})
+    yield from list(islice(parts.values(), RESOURCE_PARTS_MAX))
+
+
+def _copy(value: Any, copies: dict[int, Any]) -> Any:
+    """Return a deep copy of plain data, or the value itself if it is immutable. ``copies`` has those made so far."""
+    if type(value) in SCALARS:
+        return value
+    if id(value) not in copies:
+        copies[id(value)] = _copy_object(value, copies)
+    return copies[id(value)]
+
+
+def _copy_object(value: Any, copies: dict[int, Any]) -> Any:
+    cls = type(value)  # `isinstance` would evaluate a lazy proxy.
+    if cls in (list, deque, set, bytearray):
+        items = value.copy()
+        if cls in (list, deque) and not SCALARS.issuperset(map(type, items)):
+            items.clear()
+            items.extend([_copy(item, copies) for item in value.copy()])
+        return items
+    if cls in _MAPPINGS:
+        mapping = value.copy()
+        for key, item in list(mapping.items()):
+            if type(item) not in SCALARS:
+                mapping[key] = _copy(item, copies)
+        return mapping
+    if issubclass(cls, tuple) and (cls is tuple or hasattr(cls, "_fields")):
+        members = [_copy(item, copies) for item in value]
+        return value if all(a is b for a, b in zip(members, value, strict=True)) else tuple.__new__(cls, members)
+    if issubclass(cls, (enum.Enum, tzinfo)) or cls.__module__.partition(".")[0] in _SHARED_PACKAGES:
+        return value
+    if (fields := _read_fields(value)) is not None:
+        return _copy_fields(value, fields, copies)
+    if cls.__hash__ in (None, object.__hash__):  # By convention, only immutable objects are hashed by value.
+        raise _NotData
+    return value
+
+
+def _copy_fields(value: Any, fields: Mapping[str, Any], copies: dict[int, Any]) -> Any:
+    if "_sa_instance_state" in getattr(value, "__dict__", ()):  # A row of SQLAlchemy belongs to its session.
+        raise _NotData
+    members = {name: _copy(item, copies) for name, item in fields.items() if item is not _UNSET}
+    copied = copy.copy(value)
+    extra = copied.__pydantic_extra__ if is_model(type(value)) else None
+    for name, item in members.items():
+        if extra and name in extra:
+            extra[name] = item
+        elif item is not fields[name]:
+            object.__setattr__(copied, name, item)
+    return copied
+
+
+def _read_fields(value: Any) -> dict[str, Any] | None:
+    """Return the fields of a dataclass, attrs class or Pydantic model, or None for any other object."""
+    cls: Any = type(value)
+    if is_model(cls):
+        return {name: vars(value).get(name, _UNSET) for name in cls.model_fields} | (value.__pydantic_extra__ or {})
+    names = field_names(cls)
+    return None if names is None else {name: getattr(value, name, _UNSET) for name in names}
+
+
+def _is_same(original: Any, value: Any) -> bool:
+    if original is value:
+        return True
+    cls = type(original)
+    if cls is not type(value):
+        return False
+    if cls in (list, deque) or issubclass(cls, tuple):
+        return len(original) == len(value) and all(map(_is_same, original, value))
+    if cls not in _MAPPINGS:
+        if (fields := _read_fields(original)) is None:
+            return (original == value) is True
+        original, value = fields, _read_fields(value)
+    return bool(original.keys() == value.keys()) and all(_is_same(item, value[key]) for key, item in original.items())
+
+
+# ---- The record of a change --------------------------------------------------------------------------
+
+
+def describe_change(argument: str, function: Callable[..., Any]) -> list[str]:
+    """Return the field ``changed_argument`` for the result of a step that has changed this argument."""
+    code = _code_of(function)
+    return [argument, sys.implementation.cache_tag or "", "" if code is None else hash_code(code)]
+
+
+def pause_if_unfixed(
+    step_log: StepLog, key: bytes, name: str, change: Sequence[str], function: Callable[..., Any]
+) -> None:
+    """Pause the task at a step that has changed an argument, unless its function has been edited since."""
+    argument, interpreter, code_hash = change
+    _argument, current_interpreter, current_hash = describe_change(argument, function)
+    # Another version of Python compiles the same source differently.
+    if interpreter == current_interpreter and code_hash and current_hash and code_hash != current_hash:
+        return
+    code = _code_of(function)
+    site = "" if code is None else f" at {CallSite(str(function.__module__), code.co_filename, code.co_firstlineno)}"
+    problem = (
+        f"step `{name}`{site} has changed its argument `{argument}`, which a replay cannot repeat. Copy the argument "
+        "in the step, and return the new value. This task then continues with the stored result and the unchanged "
+        "argument"
+    )
+    pause_at_changed_value(step_log, digest(b"changed argument\0", key), name, problem)
+
+
+def _code_of(function: Callable[..., Any]) -> CodeType | None:
+    return getattr(unwrap(function), "__code__", None)
