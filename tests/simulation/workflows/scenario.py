@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextvars
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -159,12 +159,26 @@ class _Scenario(ClientMiddleware):
         return True
 
     def _request_retry(self, handle: Any) -> None:
-        try:
+        """Retry the workflow. Its tasks with the order key may have been overtaken, by the rival or by each other."""
+        tasks = list(self._client.list_all(oldest_first=True))
+        overtaken = [task for task in tasks if self._client.explain(task.id).facts.get("is_overtaken")]
+        if not overtaken:
             handle.retry()
-        except InvalidState:
-            if not any(task.type == "rival" and task.attempt for task in self._client.list_all()):
-                raise
-            handle.retry(out_of_order=True)  # The task with the order key may have overtaken the workflow.
+            return
+        # The override of a handle does not reach the workflows that its tasks have returned or awaited.
+        has_dead_parent = any(task.type.endswith("parent") and task.state == "dead" for task in tasks)
+        children = [task for task in overtaken if has_dead_parent and task.type == "part" and task.state == "dead"]
+        for child in children:
+            self._client.retry(child.id, out_of_order=True)
+        for (
+            member
+        ) in children:  # Its groups have resumed, so the retry of the workflow would skip their other failures.
+            while member.group:
+                member = self._client.get(member.group)
+                with suppress(InvalidState):
+                    self._client.retry(member.id)
+        with suppress(InvalidState) if children else nullcontext():
+            handle.retry(out_of_order=True)
 
     def _check_end(self, status: TaskInfo, is_by_id: bool) -> None:
         try:

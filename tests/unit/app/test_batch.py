@@ -597,7 +597,7 @@ def test_repeated_pauses_double_the_delay_of_every_item(app, broker, calls, is_r
 def test_an_item_with_a_key_from_another_client_runs_alone(app, broker, calls):
     double = declare_double(app, calls)
     for number in range(2):
-        app.client.submit("double", b'{"item": %d}' % number, content_type="application/json", order_key="key")
+        app.client.submit("double", b'{"item": %d}' % number, content_type="application/json", concurrency_key="key")
     submit(double, [2, 3])
     broker.run(app)
     broker.run_until_done()

@@ -139,11 +139,19 @@ def test_debounced_task_is_overtaken(prices):
         old.retry()
 
 
-@pytest.mark.parametrize(("shape", "is_saved"), [("group", False), ("chain", False), ("chain", True)])
-def test_workflow_does_not_restart_an_overtaken_task(prices, shape, is_saved):
+SHAPES = {
+    "chain": lambda first, second: first.then(second),
+    "group": lambda first, second: group([first]).then(second),
+    "nested group": lambda first, second: group([group([first])]).then(second),
+    "chain in a group": lambda first, second: group([first.then(second)]),
+}
+
+
+@pytest.mark.parametrize("is_saved", [False, True])
+@pytest.mark.parametrize("shape", SHAPES)
+def test_only_an_explicit_retry_of_a_workflow_restarts_an_overtaken_task(prices, shape, is_saved):
     prices.rejected = {1}
-    first = prices.set.task(1)
-    handle = (group([first]) if shape == "group" else first.then(prices.set.task(3))).submit()
+    handle = SHAPES[shape](prices.set.task(1), prices.set.task(3)).submit()
     prices.broker.advance(2)
     prices.rejected = set()
     prices.set.submit(2).result()
@@ -151,10 +159,32 @@ def test_workflow_does_not_restart_an_overtaken_task(prices, shape, is_saved):
         handle.retry()
     prices.broker.advance(60)
     assert prices.applied == [2]
-    if shape == "chain":
-        (prices.app.workflow(handle.id) if is_saved else handle).retry(out_of_order=True)
-        handle.result()
-        assert prices.applied == [2, 1, 3]
+    (prices.app.workflow(handle.id) if is_saved else handle).retry(out_of_order=True)
+    handle.result()
+    assert prices.applied == [2, 1, 3]
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_members_that_one_member_has_overtaken_are_retried_in_their_order(prices, is_nested):
+    prices.rejected = {1, 2, 4}
+    members = group([prices.set.task(price) for price in range(1, 5)])
+    handle = (group([members]) if is_nested else members).submit()
+    prices.broker.advance(2)
+    prices.rejected = set()
+    handle.retry(out_of_order=True)
+    handle.result()
+    assert prices.applied == [3, 1, 2, 4]
+
+
+def test_override_leaves_a_tolerated_failure(prices):
+    prices.rejected = {1, 2}
+    handle = group([prices.set.task(1)], failed="skip").then(prices.set.task(2)).submit()
+    prices.broker.advance(2)
+    prices.rejected = set()
+    prices.set.submit(3).result()
+    handle.retry(out_of_order=True)
+    prices.broker.run_until_done()
+    assert prices.applied == [3, 2]
 
 
 def test_override_keeps_the_steps_and_a_compensation_needs_none():

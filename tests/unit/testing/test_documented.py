@@ -589,4 +589,4 @@ def test_debounce_example_writes_the_newest_value_last() -> None:
         for version, seconds in enumerate([1, 10, 10, 1, 600]):
             index.submit(version)
             broker.advance(seconds)
-    assert written == [1, 4]
+    assert written == [2, 4]

@@ -186,7 +186,9 @@ class BulkCommand:
         self.client = client
         self.action = action
         self.action_options = action_options
-        self._preview = partial(client.dry_run, out_of_order=action_options.get("out_of_order", False))
+        self._preview = (
+            partial(client.dry_run, out_of_order=True) if "out_of_order" in action_options else client.dry_run
+        )
         methods: dict[str, tuple[Callable[..., Any], Callable[..., Job]]] = {
             "retry": (client.retry_many, client.retry_where),
             "purge": (client.purge_many, client.purge_where),

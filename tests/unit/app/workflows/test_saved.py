@@ -191,7 +191,9 @@ def test_retried_task_waits_for_its_order_key():
         rig.broken, rig.calls = set(), []
         plan.submit()
         rig.broker.advance(1)
-        rig.app.workflow(first.id).retry()
+        with pytest.raises(InvalidState, match="--out-of-order"):
+            rig.app.workflow(first.id).retry()
+        rig.app.workflow(first.id).retry(out_of_order=True)
         finish(rig)
         assert rig.calls == ["import 2", "publish 2", "import 1", "publish 1"]
 

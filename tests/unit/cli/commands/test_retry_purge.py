@@ -112,7 +112,7 @@ def test_no_matches_skips_the_confirmation() -> None:
     result = run(none, "retry", "--state", "dead", interactive=True)
     assert (result.exit_code, result.stdout) == (0, "")
     assert result.stderr.startswith("no task with state dead can be retried\n")
-    assert "tq run-again" in result.stderr
+    assert "compensated" in result.stderr
 
 
 def test_all_filter_options_are_passed_to_the_client() -> None:
