@@ -43,6 +43,11 @@ def is_result_discarded(caller: FrameType) -> Discarded:
     return _is_result_discarded(caller) if CALL_SITES.is_available() else Discarded.NO
 
 
+def call_location(caller: FrameType) -> tuple[CodeType, int]:
+    """Return the code and the offset of the call that a frame is making."""
+    return caller.f_code, caller.f_lasti
+
+
 def is_result_kept(code: CodeType, offset: int) -> bool:
     """Return whether the code stores, returns or tests the result of the call at ``offset``."""
     following = next((each.opname for each in dis.get_instructions(code) if each.offset > offset), "")

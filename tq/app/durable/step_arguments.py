@@ -61,13 +61,14 @@ class StepArguments:
         self._originals: dict[int | str, Any] = {}  # The mutable arguments, by position or keyword.
         self._latest: dict[int | str, Any] = {}  # The copies that the latest try has received.
         copies = dict(self._shared)
-        for slot, value in (*enumerate(args), *kwargs.items()):
+        slots: list[tuple[int | str, Any]] = [*enumerate(args), *kwargs.items()]
+        for slot, value in slots:
             if slot == 0 and names[:1] in (["self"], ["cls"]):
                 continue
             try:
                 if (original := _copy(value, copies)) is not value:
                     self._originals[slot] = original
-            except (_NotData, RecursionError):
+            except Exception:  # noqa: BLE001, S112  # The value may contain itself, or its class may refuse a copy.
                 continue
 
     def call(self, function: Callable[..., Any]) -> Any:
@@ -104,7 +105,7 @@ def _copy(value: Any, copies: dict[int, Any]) -> Any:
 
 
 def _copy_object(value: Any, copies: dict[int, Any]) -> Any:
-    cls = type(value)  # `isinstance` would evaluate a lazy proxy.
+    cls: Any = type(value)  # `isinstance` would evaluate a lazy proxy.
     if cls in (list, deque, set, bytearray):
         items = value.copy()
         if cls in (list, deque) and not SCALARS.issuperset(map(type, items)):
@@ -130,11 +131,15 @@ def _copy_object(value: Any, copies: dict[int, Any]) -> Any:
 
 
 def _copy_fields(value: Any, fields: Mapping[str, Any], copies: dict[int, Any]) -> Any:
-    if "_sa_instance_state" in getattr(value, "__dict__", ()):  # A row of SQLAlchemy belongs to its session.
+    cls: Any = type(value)
+    # A copy cannot stand in for an object that is compared by identity, or for a row that belongs to a session.
+    if cls.__eq__ is object.__eq__ or "_sa_instance_state" in getattr(value, "__dict__", ()):
         raise _NotData
     members = {name: _copy(item, copies) for name, item in fields.items() if item is not _UNSET}
+    if cls.__hash__ is not None and all(item is fields[name] for name, item in members.items()):
+        return value  # It is frozen.
     copied = copy.copy(value)
-    extra = copied.__pydantic_extra__ if is_model(type(value)) else None
+    extra = copied.__pydantic_extra__ if is_model(cls) else None
     for name, item in members.items():
         if extra and name in extra:
             extra[name] = item

@@ -51,6 +51,7 @@ def _iter_values(argument: Any) -> Iterator[object]:
 def _read_fields(argument: Any) -> Mapping[Any, Any]:
     if type(argument) is dict:
         return argument.copy()
-    if (names := field_names(type(argument))) is not None:
+    cls: Any = type(argument)
+    if (names := field_names(cls)) is not None:
         return {name: getattr(argument, name, None) for name in names}
     return dict(getattr(argument, "__dict__", {}))

@@ -23,12 +23,20 @@ _OLD_MISTAKES: Final = OnceLogger()
 
 
 def refuse(
-    context: AttemptContext, name: str, message: str, site: CallSite | None = None, *, can_raise: bool = True
+    context: AttemptContext,
+    name: str,
+    message: str,
+    site: CallSite | None = None,
+    *,
+    can_raise: bool = True,
+    is_discarded: bool = False,
 ) -> None:
     """Stop a task at a mistake in its call of ``name``. ``site`` defaults to the application's current line.
 
     A strict history pauses. Any other history may already depend on the mistake, so it is only logged. Code that is not
     replayed, as in a step or in a task without a history, receives ``InvalidState``.
+
+    After a call that ``is_discarded``, the code can continue to its next operation, which lets running steps finish.
     """
     from tq.worker.durable.call_sites import current_site  # A process that only submits tasks needs neither.
     from tq.worker.durable.error_pause import pause_at
@@ -38,7 +46,7 @@ def refuse(
     if step_log is not None and is_replayed and step_log.history.is_strict:
         if pause_at(step_log, name, error, site=site) and context.channel is not None:
             context.channel.suspend(context)
-        if can_raise:
+        if can_raise and (step_log.is_idle() or not is_discarded):
             raise Stopped
     elif can_raise and (step_log is None or step_log.history.is_strict):
         raise error
@@ -53,7 +61,7 @@ def check_submitted(context: AttemptContext, name: str, caller: FrameType) -> No
             f"the result of `{name}.task(...)` is discarded, so nothing was submitted. Await it, or call its "
             "`result()` or `submit()` method."
         )
-        refuse(context, name, message)
+        refuse(context, name, message, is_discarded=True)
 
 
 def check_awaited(context: AttemptContext, name: str, caller: FrameType, coroutine: Coroutine[Any, Any, Any]) -> bool:
@@ -61,7 +69,7 @@ def check_awaited(context: AttemptContext, name: str, caller: FrameType, corouti
     discarded = is_result_discarded(caller)
     if discarded is Discarded.YES:
         coroutine.close()
-        refuse(context, name, _describe_unawaited(name))
+        refuse(context, name, _describe_unawaited(name), is_discarded=True)
     elif discarded is Discarded.PERHAPS:
         notify_if_dropped(caller, coroutine, partial(refuse, context, name, _describe_unawaited(name), can_raise=False))
     return discarded is not Discarded.NO

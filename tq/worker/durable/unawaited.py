@@ -7,7 +7,7 @@ from collections.abc import Coroutine
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
-from tq.runtime.discarded_result import is_result_kept
+from tq.runtime.discarded_result import call_location, is_result_kept
 from tq.runtime.frames import module_of
 from tq.worker.durable.branches import current_asyncio_tasks
 from tq.worker.durable.call_sites import CallSite
@@ -31,7 +31,7 @@ class UnstartedSteps:
 
     def add(self, token: object, coroutine: Coroutine[Any, Any, Any], name: str, caller: FrameType) -> None:
         site = CallSite(module_of(caller), caller.f_code.co_filename, caller.f_lineno)
-        self._created[token] = _Created(coroutine, name, caller.f_code, caller.f_lasti, site)
+        self._created[token] = _Created(coroutine, name, *call_location(caller), site)
 
     def note_start(self, token: object) -> None:
         if (created := self._created.pop(token, None)) is not None:

@@ -264,6 +264,20 @@ def test_fixed_step_continues_with_its_stored_result():
     assert task.completes(version(fixed)) == [90, 100]
 
 
+@pytest.mark.parametrize("options", [{"frozen": True}, {"eq": False}])
+def test_constant_keeps_its_identity(options):
+    free = make_dataclass("Plan", [("name", str)], **options)("free")
+
+    @step(name="is_free", key="a")
+    async def is_free(plans: list[Any]) -> bool:
+        return plans[0] is free
+
+    async def job() -> bool:
+        return await is_free([free])
+
+    assert Deployment().completes(job)
+
+
 def test_shared_objects_are_neither_copied_nor_checked():
     app, seen = App(runtime="asyncio"), []
     cache, client, cart = {"rows": []}, {"lock": Lock(), "calls": 0}, Cart()
@@ -336,7 +350,7 @@ def test_undecodable_arguments_pause_a_started_task(old_fields):
 # ---- Other branches ----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("mistake", ["pause_on", "direct call", "changed argument"])
+@pytest.mark.parametrize("mistake", ["pause_on", "direct call", "discarded step", "changed argument"])
 @pytest.mark.parametrize("runtime", ["asyncio", "trio"])
 def test_pause_lets_sibling_steps_finish(mistake, runtime):
     @step(name="edit")
@@ -354,6 +368,8 @@ def test_pause_lets_sibling_steps_finish(mistake, runtime):
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(upload)
             await anyio.sleep(1)
+            if mistake == "discarded step":
+                shop.do()
             await (shop.amail() if mistake == "direct call" else edit([]))
 
     shop = Shop(body, pause_on=AttributeError, runtime=runtime)
