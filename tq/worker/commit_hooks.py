@@ -69,7 +69,7 @@ def report_unsent(tasks: Tasks) -> None:
     for name, ids in ids_by_type.items():
         get_submission_logger("tq.contrib.django").error(
             "tq: task %s may have lost %d submission(s), because the submitting task was interrupted during a commit "
-            "or its hooks. If the data was committed, submit the missing tasks again. To prevent this, set TQ_OUTBOX. "
+            "or its hooks. If the data was committed, submit the missing tasks again. To prevent this, use the outbox. "
             "Task IDs: %s",
             name,
             len(ids),

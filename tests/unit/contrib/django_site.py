@@ -23,5 +23,6 @@ if not settings.configured:
         USE_TZ=True,
         INSTALLED_APPS=["tq.contrib.django", *(["django_tasks"] if django.VERSION < (6,) else [])],
         TASKS=TASKS,
+        TQ_OUTBOX=None,  # Most tests create no tables.
     )
     django.setup()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -17,7 +16,6 @@ from tq.cli.console import print_message
 from tq.cli.numbers import make_integer_parser
 from tq.cli.options import app_path, shared
 from tq.cli.startup import permanent_imports
-from tq.util.app_loading import IS_DEV_VARIABLE
 
 
 def register(app: typer.Typer) -> None:
@@ -176,16 +174,21 @@ def run(
     raise typer.Exit(main(options))
 
 
-def _prepare_relay(option: str | None) -> Callable[..., Any] | None:
-    """Return the factory of the worker's outbox relay. Under ``tq dev``, a Django project may imply one."""
-    if option is None and not os.environ.get(IS_DEV_VARIABLE):
-        return None
-    from tq.contrib.outbox.tables import open_database
-    from tq.contrib.outbox.worker_relay import open_worker_relay
-
+def _prepare_relay(option: str | None) -> Callable[..., Any]:
+    """Return the factory of the worker's outbox relay. A Django project has one without the option."""
     if option:
+        from tq.contrib.outbox.tables import open_database
+
         open_database(option)  # Report an invalid address before the slow import of the app. This does not connect.
-    return partial(open_worker_relay, option)
+
+    def open_relay(app: Any, connection: dict[str, Any]) -> Any:
+        if option is None and not hasattr(app, "open_worker_outbox"):
+            return None
+        from tq.contrib.outbox.worker_relay import open_worker_relay
+
+        return open_worker_relay(option, app, connection)
+
+    return open_relay
 
 
 def _export_access_options(access: Mapping[str, Any]) -> None:

@@ -9,6 +9,7 @@ from django.core import checks
 from django.core.signals import request_started
 
 from tq.app.django.shared_connections import note_request_start
+from tq.client.operations.outbox_search import OUTBOX_SEARCHES
 
 
 class TqConfig(AppConfig):  # type: ignore[misc]
@@ -21,11 +22,15 @@ class TqConfig(AppConfig):  # type: ignore[misc]
         started.
         """
         from tq.contrib.django.celery_outbox import patch_celery
-        from tq.contrib.django.checks import check_tenant_outboxes
+        from tq.contrib.django.checks import check_outbox_table, check_tenant_outboxes
         from tq.contrib.django.outbox import install_outbox
+        from tq.contrib.django.outbox_search import find_in_outbox
 
         install_outbox()
+        if find_in_outbox not in OUTBOX_SEARCHES:
+            OUTBOX_SEARCHES.append(find_in_outbox)
         patch_celery()
+        checks.register(check_outbox_table)
         checks.register(check_tenant_outboxes)
         if "django_tenants" in sys.modules:
             request_started.connect(note_request_start)

@@ -12,7 +12,8 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
-from typing import Any, Final
+from contextlib import closing
+from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import attrs
@@ -22,6 +23,8 @@ from django.db.backends.signals import connection_created
 from tq.client.operations.outbox import can_await
 from tq.contrib.django.waiting_thread import find_waiting_thread
 from tq.errors import InvalidState
+
+T = TypeVar("T")
 
 BUSY_S_MAX: Final = 30.0
 """How long a blocking call waits for the transaction's thread, which may itself be waiting for the blocked loop."""
@@ -95,6 +98,19 @@ def find_enclosing_connections(alias: str) -> list[ConnectionHandle]:
     if thread is not this_thread and (callers_connection := _get_connection(thread, alias)) is not None:
         handles.append(ConnectionHandle(callers_connection, executor))
     return handles
+
+
+def call_with_connection(alias: str, action: Callable[[Any], T]) -> T:
+    """Call ``action`` with the caller's open connection, or else with a temporary one, as on an event loop."""
+    if not _has_event_loop() and connections[alias].connection is not None:
+        return action(connections[alias])
+
+    def call() -> T:
+        with closing(connections[alias]) as connection:
+            return action(connection)
+
+    with ThreadPoolExecutor(1) as helper:
+        return helper.submit(call).result()
 
 
 def _record(connection: Any, **_: Any) -> None:

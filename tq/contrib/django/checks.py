@@ -1,15 +1,19 @@
-"""System checks for django-tenants. They are warnings, because a site may run a relay for each schema."""
+"""System checks of the outbox table."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from traceback import walk_stack
 from typing import Any, Final
 
 from django.conf import settings
 from django.core import checks
-from django.db import connections
+from django.core.exceptions import ImproperlyConfigured
+from django.db import DEFAULT_DB_ALIAS, Error, connections
 
 from tq.app.django.tenants import public_schema
+from tq.contrib.django.default_outbox import has_default_outbox
+from tq.contrib.django.real_brokers import is_testing
 
 _APP: Final = "tq.contrib.django"
 _SCHEMAS_SHOWN_MAX: Final = 10
@@ -24,9 +28,46 @@ _HINT: Final = (
 )
 
 
+def check_outbox_table(**_: Any) -> list[checks.CheckMessage]:
+    """Report that the outbox's database has no table for it."""
+    alias = _find_used_alias()
+    if alias not in list(connections) or is_testing() or not _may_block_command():
+        return []
+    try:
+        if "tq_outbox" in connections[alias].introspection.table_names(include_views=True):
+            return []
+    except Error:  # A build may run the checks without a database.
+        return []
+    message = f"Database {alias!r} has no table tq_outbox, so a task cannot commit with its transaction."
+    return [checks.Error(message, hint="Run `manage.py migrate`.", id="tq.E002")]
+
+
+def _find_used_alias() -> Any:
+    """Return the ``TQ_OUTBOX`` setting, or its default if a backend's tasks wait for commits."""
+    if not has_default_outbox() or not getattr(settings, "TASKS", None):
+        return getattr(settings, "TQ_OUTBOX", None)
+    try:
+        from tq.contrib.django.framework import framework
+
+        backends = framework.task_backends.all()
+    except (ImportError, ImproperlyConfigured):  # The task framework's own check reports this.
+        return None
+    return DEFAULT_DB_ALIAS if any(getattr(backend, "_uses_outbox", False) for backend in backends) else None
+
+
+def _may_block_command() -> bool:
+    """Return False for a command that must work before ``migrate`` has run. Django does not name it to a check."""
+    modules = [frame.f_globals.get("__name__", "") for frame, _line in walk_stack(None)]
+    commands = [name.rpartition(".")[2] for name in modules if ".management.commands." in name]
+    return commands[-1] in ("check", "runserver") if commands else "django.core.management.base" not in modules
+
+
 def check_tenant_outboxes(databases: Collection[str] | None = None, **_: Any) -> list[checks.CheckMessage]:
-    """Report that tenants have their own outbox tables. Only the ``databases`` that Django passes may be queried."""
-    alias = getattr(settings, "TQ_OUTBOX", None)
+    """Warn that tenants have their own outbox tables. It is no error, because a site may run a relay for each schema.
+
+    Only the ``databases`` that Django passes may be queried.
+    """
+    alias = _find_used_alias()
     if alias is None or not (tenant_apps := list(_list_tenant_apps())):
         return []
     if any(f"{name}.".startswith(f"{_APP}.") for name in tenant_apps):

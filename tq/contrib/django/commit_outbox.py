@@ -1,4 +1,4 @@
-"""The backend option ``submit_on_commit``: an outbox in memory, whose requests a commit hook sends."""
+"""An outbox in memory, whose requests a commit hook sends. It serves tests, and projects that turn the table off."""
 
 from __future__ import annotations
 
@@ -18,20 +18,40 @@ from tq.contrib.django.async_transactions import ConnectionHandle, find_enclosin
 from tq.contrib.django.real_brokers import reject_if_testing
 from tq.contrib.django.submission import report_unsubmitted
 from tq.errors import TqError
+from tq.model.key_errors import is_key_conflict
 from tq.util.submission_log import is_in_log_handler
 from tq.worker.commit_hooks import track_hook
 
 _send: Final = client_method(send)
 
 
-def find_commit_outbox(app: AppInterface) -> Outbox | None:
-    """Return an outbox that waits for the default database's transaction, if there is one without another outbox."""
+def find_atomic_block() -> ConnectionHandle | None:
+    """Return the default database's connection, if the caller is in an ``atomic`` block of it that has no outbox."""
     if current_outbox() is None:
         for handle in find_enclosing_connections(DEFAULT_DB_ALIAS):
             # The transaction of a `TestCase` never commits, and does not exist in production.
             if any(not getattr(block, "_from_testcase", False) for block in handle.connection.atomic_blocks):
-                return _CommitOutbox(app, handle)
+                return handle
     return None
+
+
+def find_commit_outbox(app: AppInterface) -> Outbox | None:
+    handle = find_atomic_block()
+    return handle and _CommitOutbox(app, handle)
+
+
+def send_request(app: AppInterface, entries: list[OutboxEntry], timeout_s: float | None) -> list[TqError | None]:
+    """Send the entries in one request, and return the error of each, or None if it was delivered."""
+    errors: list[TqError | None] = [None] * len(entries)
+    parent = entries[0].parent
+    outcomes = _send(app.client, [(entry.data, 0) for entry in entries], timeout_s, parent)
+    for index, outcome in zip(cycle(range(len(entries))), outcomes):  # An atomic batch has many outcomes.
+        if (error := outcome.error) is None:
+            continue
+        is_replayed = parent is not None and outcome.outcome == "conflict" and not is_key_conflict(error)
+        if not is_replayed:
+            errors[index] = errors[index] or error
+    return errors
 
 
 @attrs.frozen
@@ -58,13 +78,10 @@ class _CommitOutbox:
         sent = 0
         reject_if_testing(self.app)
         try:
-            for batch in _split(entries):
-                outcomes = _send(self.app.client, [(entry.data, 0) for entry in batch], None, batch[0].parent)
-                sent += len(batch)
-                for entry, outcome in zip(cycle(batch), outcomes):  # An atomic batch is one entry with many outcomes.
-                    is_replayed = entry.parent is not None and outcome.outcome == "conflict"
-                    if outcome.error is not None and not is_replayed:
-                        failures.setdefault(entry, outcome.error)
+            for request in split_into_requests(entries):
+                errors = send_request(self.app, request, None)
+                sent += len(request)
+                failures |= {entry: error for entry, error in zip(request, errors, strict=True) if error}
         except TqError as error:
             failures |= dict.fromkeys(entries[sent:], error)
         # A log handler may wait for the same unavailable broker, so a large batch must not log a line for each task.
@@ -77,7 +94,7 @@ class _CommitOutbox:
             raise next(iter(failures.values()))
 
 
-def _split(entries: list[OutboxEntry]) -> list[list[OutboxEntry]]:
+def split_into_requests(entries: list[OutboxEntry]) -> list[list[OutboxEntry]]:
     """Group the entries into requests. An atomic batch needs its own."""
     batches: list[list[OutboxEntry]] = []
     free_bytes = 0

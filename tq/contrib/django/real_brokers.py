@@ -32,13 +32,13 @@ _WARNED: Final[WeakSet[AppInterface]] = WeakSet()
 
 def reject_if_testing(app: AppInterface) -> None:
     """Raise ``ConfigError`` if the submission that follows would leave a Django test."""
-    if _is_testing() and not app.has_client_override and current_outbox() is None:
+    if is_testing() and not app.has_client_override and current_outbox() is None:
         raise ConfigError(REJECTION)
 
 
 def warn_if_testing_web_ui(app: App) -> None:
     """Warn, once per app, if a Django test has used the mounted web UI with a queue that it has not opened itself."""
-    if not _is_testing():
+    if not is_testing():
         return
     # A process that only submits tasks does not need these modules.
     from tq.app.embedded.active_runs import RUNS
@@ -60,7 +60,7 @@ def _warn_once(app: AppInterface) -> None:
         get_submission_logger("tq.contrib.django").warning(WEB_UI_MESSAGE)
 
 
-def _is_testing() -> bool:
+def is_testing() -> bool:
     if "django.test" not in sys.modules:
         return False
     # Django's test runner and pytest-django make both of these changes, for every kind of test.

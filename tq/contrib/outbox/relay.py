@@ -157,6 +157,7 @@ class Relay:
         self._broker_failures = 0  # consecutive failures
         self._is_failing = False
         self._is_schema_checked = False
+        self._writer_grace_ms = 0
         self._logged_ms: dict[str, int] = {}  # when each recent problem was last logged
 
     # ---- starting and stopping -----------------------------------------------------------------------
@@ -433,19 +434,19 @@ class Relay:
         """
         now_ms = self._clock.wall_ms()
         self._end_expired_skips(now_ms)
-        # Select when the oldest sendable row was first sent, or else when it was created.
         query = (
-            f"SELECT COALESCE(sent_ms, created_ms) FROM tq_outbox WHERE {self._build_sendable_condition()} ORDER "
-            "BY seq LIMIT 1"
+            f"SELECT sent_ms, created_ms FROM tq_outbox WHERE {self._build_sendable_condition()} ORDER BY seq LIMIT 1"
         )
         with self._database.read_only():
             oldest = self._database.run(query, *self._list_skipped_values())
-            has_work = bool(oldest) and self._lease.is_available()
-        # The lease holder sends the oldest rows first. If this row has waited for seconds, the holder must be skipping
-        # it.
-        self._is_holder_skipping_rows = not has_work and any(
-            isinstance(ms, int) and now_ms - ms >= HANDOVER_AFTER_MS for (ms,) in oldest
-        )
+            sent_ms, created_ms = oldest[0] if oldest else (None, None)
+            since_ms = created_ms if sent_ms is None else sent_ms
+            age_ms = now_ms - since_ms if isinstance(since_ms, int) else -1
+            # Django's default outbox inserts marked rows, and sends them right after the commit.
+            is_left_to_writer = sent_ms == created_ms and 0 <= age_ms < self._writer_grace_ms
+            has_work = bool(oldest) and not is_left_to_writer and self._lease.is_available()
+        # The lease holder sends the oldest rows first, so it must be skipping a row that has waited for seconds.
+        self._is_holder_skipping_rows = not has_work and age_ms >= HANDOVER_AFTER_MS
         return has_work
 
     def _request_lease(self) -> bool:

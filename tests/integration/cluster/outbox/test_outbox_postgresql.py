@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -41,6 +42,24 @@ relay.RETRY_S, relay.STOP_S, postgresql.RESPONSE_TIMEOUT_S = 0.05, 0.5, {timeout
 if "{driver}" == "psycopg2":
     sys.modules["psycopg"] = None
 runpy.run_module("{program}", run_name="__main__")
+"""
+DEFAULT_OUTBOX = """
+import django
+from django.conf import settings
+
+del settings.TQ_OUTBOX
+settings.TASKS = {"default": {"BACKEND": "tq.contrib.django.TqBackend"}}
+django.setup()
+from django.core.management import call_command
+from django.db import transaction
+from tq.contrib.django import app, default_outbox
+
+default_outbox.SEND_TIMEOUT_S = 60  # The machine may be busy.
+call_command("migrate", verbosity=0)
+ship = app.task(name="ship", queue=settings.DATABASES["default"]["NAME"], order_key="one")(lambda number: None)
+with transaction.atomic():
+    ship.submit_many([(number,) for number in range(150)])
+    ship.submit(150)
 """
 NUMBERS = count()
 
@@ -250,3 +269,14 @@ def test_two_phase_commit(shop: Shop, program: str) -> None:
         assert Relay(shop.url(), broker.client).send() == 0
         connection.tpc_commit()
         assert Relay(shop.url(), broker.client).send() == 1
+
+
+def test_commit_sends_and_deletes_the_rows_of_the_default_outbox(shop: Shop) -> None:
+    folder = shop.sandbox.folder
+    (folder / "settings.py").write_text(SETTINGS.format(name=shop.name, host=shop.server.folder, port=5432))
+    environ = {"TQ_BROKERS": shop.broker.address, "DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": str(folder)}
+    subprocess.run([sys.executable, "-c", DEFAULT_OUTBOX], env=environ, check=True, timeout=120)
+    with Client(shop.broker.address) as client:
+        assert len(client.list(queue=shop.name, limit=200).tasks) == 151
+    assert shop.query("SELECT seq FROM tq_outbox") == []
+    assert shop.query("SELECT last_value FROM tq_outbox_seq_seq") == [151]

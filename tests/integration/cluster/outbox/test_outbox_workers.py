@@ -74,7 +74,6 @@ SETTINGS = """
 DATABASES = {{"default": {{"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}}}}
 INSTALLED_APPS = ["tq.contrib.django", "store", *{apps}]
 TASKS = {{"default": {{"BACKEND": "tq.contrib.django.TqBackend"}}}}
-TQ_OUTBOX = "default"
 """
 
 
@@ -212,19 +211,19 @@ def test_relay_survives_forks_and_reloads_and_releases_its_lease(sandbox, broker
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
-    ("command", "has_relay"),
+    ("command", "setting", "has_relay"),
     [
-        ("manage.py tq_worker --outbox", True),
-        ("manage.py tq_worker", False),
-        ("worker manage.py --outbox", True),
-        ("worker manage.py", False),
-        ("dev manage.py --outbox", True),
-        ("dev manage.py", True),
+        ("manage.py tq_worker", "", True),
+        ("manage.py tq_worker", "TQ_OUTBOX = 'default'", True),
+        ("manage.py tq_worker", "TQ_OUTBOX = None", False),
+        ("manage.py tq_worker --outbox", "TQ_OUTBOX = None", True),
+        ("worker manage.py", "", True),
+        ("dev manage.py", "", True),
     ],
 )
-def test_which_django_commands_run_a_relay(command, has_relay, sandbox, broker, connection):
+def test_which_django_commands_run_a_relay(command, setting, has_relay, sandbox, broker, connection):
     apps = [] if django.VERSION >= (6,) else ["django_tasks"]
-    (sandbox.folder / "settings.py").write_text(SETTINGS.format(apps=apps))
+    (sandbox.folder / "settings.py").write_text(SETTINGS.format(apps=apps) + setting)
     (sandbox.folder / "manage.py").write_text(MANAGE)
     (sandbox.folder / "store").mkdir()
     (sandbox.folder / "store" / "__init__.py").touch()

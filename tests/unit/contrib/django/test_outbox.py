@@ -18,8 +18,6 @@ from tq import App, NotFound, first, group
 from tq.contrib.django import on_commit
 from tq.contrib.django.framework import framework
 from tq.contrib.django.models import OutboxRow
-from tq.contrib.django.outbox_relay import DjangoDatabase
-from tq.contrib.django.relay_watch import RelayWatch
 from tq.testing import MemoryBroker, memory_broker
 
 task: Any = framework.task
@@ -50,18 +48,6 @@ def broker() -> Iterator[MemoryBroker]:
 
 def types(broker: MemoryBroker) -> list[str]:
     return [task.type for task in broker.client.list(oldest_first=True).tasks]
-
-
-def test_worker_warns_once_about_tasks_that_no_relay_sends(broker: MemoryBroker, caplog) -> None:
-    watch, warnings = RelayWatch(DjangoDatabase()), []
-    for event in ("idle", "idle", "submit", "send", "submit", "idle", "idle", "submit", "send", "submit", "idle"):
-        if event == "submit":
-            transaction.atomic()(charge.submit)(7)
-        elif event == "send":
-            call_command("tq_outbox", "--once")
-        watch.check()
-        warnings.append(caplog.text.count("`manage.py tq_outbox`"))
-    assert warnings == [0, 0, 0, 0, 0, 1, 1, 1, 1, 1, 2]
 
 
 @pytest.mark.parametrize(("created_ms", "is_reported"), [(1, True), (2**50, False)], ids=["old", "new"])

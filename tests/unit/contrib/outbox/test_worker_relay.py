@@ -142,7 +142,6 @@ def test_polling_is_fast_after_a_row_and_returns_to_the_idle_rate(quiet_ms, paus
 def test_only_the_flag_starts_a_relay(url, monkeypatch):
     connection = {"brokers": "127.0.0.1:1"}
     monkeypatch.setenv("DATABASE_URL", url)
-    monkeypatch.setenv(worker_relay.IS_DEV_VARIABLE, "1")
     assert open_worker_relay(None, app, connection) is None
     open_worker_relay("", app, connection).close()
     monkeypatch.delenv("DATABASE_URL")
