@@ -9,8 +9,8 @@ from typing import Final
 
 from tq.runtime.frames import frames_from, module_of, thread_frame
 
-# The outbox has already stored its tasks, so they do not depend on these hooks.
-_OUTBOX_HOOKS: Final = ("tq.contrib.django.outbox.wake_relays", "tq.contrib.outbox.session_watch.")
+# The outbox has already stored its tasks, so they do not depend on this hook.
+_OUTBOX_HOOK: Final = "tq.contrib.django.outbox.wake_relays"
 
 
 def is_committing(thread_id: int) -> bool:
@@ -45,4 +45,4 @@ def is_commit(frame: FrameType) -> bool:
 
 def _may_submit(hooks: Iterable[object]) -> bool:
     names = (f"{getattr(hook, '__module__', '')}.{getattr(hook, '__name__', '')}" for hook in hooks)
-    return any(not name.startswith(_OUTBOX_HOOKS) for name in names)
+    return any(name != _OUTBOX_HOOK for name in names)

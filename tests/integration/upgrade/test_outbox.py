@@ -37,6 +37,7 @@ for step in steps:
     elif step == "write":
         connection = sqlite3.connect(url.removeprefix("sqlite:///")) if "sqlite:" in url else psycopg.connect(url)
         with connection, outbox(connection):
+            connection.execute("BEGIN")
             print(double.submit(1).id)
             print(double.options(delay=3600).submit(2).id)
             print(group(double.task(number) for number in range(2)).then(total).submit().id)

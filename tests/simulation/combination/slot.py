@@ -9,8 +9,8 @@ from decimal import Decimal
 from typing import TYPE_CHECKING
 
 from tests.simulation.combination.library import LONG_WAIT_S
+from tests.support.outbox import begin_outbox
 from tq import current, sleep
-from tq.contrib.outbox import outbox
 
 if TYPE_CHECKING:
     from tests.simulation.combination.program import Program
@@ -75,7 +75,7 @@ class Slot:
         """Call a method that submits a task or sends a signal. If the setup has an outbox, the call uses it."""
         if not self._program.setup.has_outbox:
             return await self.method(target, name, *args, **kwargs)
-        with closing(sqlite3.connect(self._program.database)) as connection, connection, outbox(connection):
+        with closing(sqlite3.connect(self._program.database)) as connection, connection, begin_outbox(connection):
             result = await self.method(target, name, *args, **kwargs)
         await self.call(sleep, RELAY_WAIT_S)
         return result

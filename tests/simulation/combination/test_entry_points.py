@@ -14,12 +14,13 @@ from tests.integration.cluster.conftest import shared_sandbox
 from tests.integration.cluster.processes import ROOT, eventually, find_free_ports, tq
 from tests.simulation.combination import declared_app
 from tests.simulation.combination.declared_app import ENTRY_POINTS, FORMS, declared_options
+from tests.support.outbox import begin_outbox
 from tests.unit.contrib import django_site
 from tq import App, Client
 from tq.app.options import DECLARATION_OPTIONS, EXECUTION_OPTIONS
 from tq.contrib.django import options, task_options
 from tq.contrib.django.framework import framework
-from tq.contrib.outbox import Relay, create_tables, outbox
+from tq.contrib.outbox import Relay, create_tables
 from tq.model.task_spec import parse
 from tq.statemachine.tasks.task import unpack
 from tq.store.lmdb_store import LmdbStore
@@ -107,7 +108,7 @@ class Submitter:
 
     def outbox(self, name):
         create_tables(url := f"sqlite:///{self.database}")
-        with closing(sqlite3.connect(self.database)) as database, database, outbox(database):
+        with closing(sqlite3.connect(self.database)) as database, database, begin_outbox(database):
             id = self.client(name)
         with Relay(url, self.connection):
             eventually("the task is relayed", lambda: self.connection.list(type=name).tasks, self.broker, WAIT_S)

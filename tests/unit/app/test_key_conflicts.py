@@ -6,9 +6,10 @@ from contextlib import closing, nullcontext
 
 import pytest
 
+from tests.support.outbox import begin_outbox
 from tests.unit.cli.fake import run
 from tq import App, Conflict, CronSpec, TaskSpec, Unique, group, sleep
-from tq.contrib.outbox import Relay, create_tables, outbox
+from tq.contrib.outbox import Relay, create_tables
 from tq.testing import memory_broker
 
 app = App()
@@ -87,7 +88,7 @@ def test_outbox_keeps_the_row_as_rejected(broker, tmp_path):
     fulfil.options(unique="k").submit()
     create_tables(url := f"sqlite:///{tmp_path}/shop.db")
     with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
-        with connection, outbox(connection):
+        with connection, begin_outbox(connection):
             ship.options(unique="k").submit()
         Relay(url, app).send()
         ((error,),) = connection.execute("SELECT error FROM tq_outbox").fetchall()

@@ -10,13 +10,14 @@ from opentelemetry import baggage, context, propagate, trace
 from opentelemetry.propagators.textmap import TextMapPropagator
 from opentelemetry.sdk.trace import TracerProvider
 
+from tests.support.outbox import begin_outbox
 from tests.unit.app.client_middleware import RequestId
 from tests.unit.app.custom_codecs import Randomized
 from tests.unit.contrib.outbox.fixtures import url
 from tq import App, BatchRefused, BrokerUnavailable, Conflict, TaskSpec, group
 from tq.client.operations import repeats as client_repeats
 from tq.contrib.opentelemetry import TracingClient
-from tq.contrib.outbox import Relay, outbox
+from tq.contrib.outbox import Relay
 from tq.contrib.sentry import SentryClient
 from tq.testing import memory_broker
 
@@ -65,7 +66,7 @@ def keyed(app, key="key"):
 
 def through_outbox(app, order, url):
     with closing(sqlite3.connect(url.removeprefix("sqlite:///"))) as connection:
-        with connection, outbox(connection):
+        with connection, begin_outbox(connection):
             keyed(app).submit(order)
         Relay(url, app).send()
         with connection:

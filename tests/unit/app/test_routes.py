@@ -13,6 +13,7 @@ import attrs
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
 
+from tests.support.outbox import begin_outbox
 from tests.unit.app.client_middleware import SPAN, Recorder, SendTenant, Spans, tenant
 from tests.unit.contrib.outbox.fixtures import url
 from tq import (
@@ -36,7 +37,7 @@ from tq import (
 from tq.client.middleware import MiddlewareChain
 from tq.client.restricted_hooks import Route
 from tq.contrib.opentelemetry import TracingClient, TracingWorker
-from tq.contrib.outbox import Relay, outbox
+from tq.contrib.outbox import Relay
 from tq.errors import ConfigError
 from tq.testing import cluster, inline, memory_broker
 from tq.util.app_loading import CHILD_LOADING_MODULE
@@ -80,7 +81,11 @@ def set_schedule(site, task, n):
 
 
 def through_outbox(site, task, n):
-    with closing(sqlite3.connect(site.url.removeprefix("sqlite:///"))) as connection, connection, outbox(connection):
+    with (
+        closing(sqlite3.connect(site.url.removeprefix("sqlite:///"))) as connection,
+        connection,
+        begin_outbox(connection),
+    ):
         task.submit(n)
     with tenant("relay"):
         Relay(site.url, site.app).send()

@@ -8,8 +8,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import tq
+from tests.support.outbox import begin_outbox
 from tq import App, Conflict, InvalidRequest, InvalidState, NotFound, Priority, Retry, Unique, group
-from tq.contrib.outbox import Relay, outbox, statements
+from tq.contrib.outbox import Relay, statements
 from tq.testing import inline, memory_broker
 from tq.worker.attempts.missing_options import MISSING_OPTIONS_EVENT
 
@@ -228,7 +229,7 @@ def with_outbox(tmp_path):
 @each_change_by_key
 def test_key_selects_a_task_once_it_has_left_the_outbox(with_outbox, change):
     broker, database, relay = with_outbox
-    with database, outbox(database):
+    with database, begin_outbox(database):
         note.options(unique="k", delay=HOUR).submit()
     with pytest.raises(NotFound):
         change()
@@ -240,7 +241,7 @@ def test_key_selects_a_task_once_it_has_left_the_outbox(with_outbox, change):
 
 def test_workflow_from_several_outbox_rows_is_cancelled_through_its_dependencies(with_outbox):
     broker, database, relay = with_outbox
-    with database, outbox(database):
+    with database, begin_outbox(database):
         id = group(note.options(delay=HOUR).task() for _ in range(1_001)).then(count).submit().id
     relay.send()
     with pytest.raises(InvalidState):
@@ -250,11 +251,11 @@ def test_workflow_from_several_outbox_rows_is_cancelled_through_its_dependencies
     assert runs == []
 
 
-def test_update_bypasses_an_outbox_with_a_warning(broker, caplog):
+def test_update_is_rejected_in_an_outbox_block(broker):
     handle = note.submit()
-    with closing(sqlite3.connect(":memory:")) as database, outbox(database):
-        assert handle.update(delay=60) == "scheduled"
-    assert [record.args for record in caplog.records if record.name == "tq.client.outbox"] == [("update",)]
+    with closing(sqlite3.connect(":memory:")) as database, begin_outbox(database), pytest.raises(InvalidState):
+        handle.update(delay=60)
+    assert handle.status().state != "scheduled"
 
 
 @pytest.mark.parametrize("by_key", [False, True])

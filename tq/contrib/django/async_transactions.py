@@ -17,10 +17,10 @@ from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import attrs
-from django.db import connections
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.signals import connection_created
 
-from tq.client.operations.outbox import can_await
+from tq.client.operations.outbox import can_await, current_outbox
 from tq.contrib.django.waiting_thread import find_waiting_thread
 from tq.errors import InvalidState
 
@@ -98,6 +98,16 @@ def find_enclosing_connections(alias: str) -> list[ConnectionHandle]:
     if thread is not this_thread and (callers_connection := _get_connection(thread, alias)) is not None:
         handles.append(ConnectionHandle(callers_connection, executor))
     return handles
+
+
+def find_atomic_block() -> ConnectionHandle | None:
+    """Return the default database's connection, if the caller is in an ``atomic`` block of it that has no outbox."""
+    if current_outbox() is None:
+        for handle in find_enclosing_connections(DEFAULT_DB_ALIAS):
+            # The transaction of a `TestCase` never commits, and does not exist in production.
+            if any(not getattr(block, "_from_testcase", False) for block in handle.connection.atomic_blocks):
+                return handle
+    return None
 
 
 def call_with_connection(alias: str, action: Callable[[Any], T]) -> T:

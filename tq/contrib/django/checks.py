@@ -52,7 +52,7 @@ def _find_used_alias() -> Any:
         backends = framework.task_backends.all()
     except (ImportError, ImproperlyConfigured):  # The task framework's own check reports this.
         return None
-    return DEFAULT_DB_ALIAS if any(getattr(backend, "_uses_outbox", False) for backend in backends) else None
+    return DEFAULT_DB_ALIAS if any(getattr(backend, "uses_outbox", False) for backend in backends) else None
 
 
 def _may_block_command() -> bool:

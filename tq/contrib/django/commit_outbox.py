@@ -8,13 +8,12 @@ from threading import get_ident
 from typing import Final
 
 import attrs
-from django.db import DEFAULT_DB_ALIAS
 
 from tq import limits
 from tq.app.interfaces import AppInterface
-from tq.client.operations.outbox import Outbox, OutboxEntry, current_outbox, is_atomic_batch, send
+from tq.client.operations.outbox import Outbox, OutboxEntry, is_atomic_batch, send
 from tq.client.sync_client import client_method
-from tq.contrib.django.async_transactions import ConnectionHandle, find_enclosing_connections
+from tq.contrib.django.async_transactions import ConnectionHandle, find_atomic_block
 from tq.contrib.django.real_brokers import reject_if_testing
 from tq.contrib.django.submission import report_unsubmitted
 from tq.errors import TqError
@@ -23,16 +22,6 @@ from tq.util.submission_log import is_in_log_handler
 from tq.worker.commit_hooks import track_hook
 
 _send: Final = client_method(send)
-
-
-def find_atomic_block() -> ConnectionHandle | None:
-    """Return the default database's connection, if the caller is in an ``atomic`` block of it that has no outbox."""
-    if current_outbox() is None:
-        for handle in find_enclosing_connections(DEFAULT_DB_ALIAS):
-            # The transaction of a `TestCase` never commits, and does not exist in production.
-            if any(not getattr(block, "_from_testcase", False) for block in handle.connection.atomic_blocks):
-                return handle
-    return None
 
 
 def find_commit_outbox(app: AppInterface) -> Outbox | None:

@@ -20,8 +20,8 @@ from django.db import DEFAULT_DB_ALIAS, Error, connections
 from tq.app.interfaces import AppInterface
 from tq.client.operations.outbox import OutboxEntry, read_row
 from tq.client.unknown_outcome import is_outcome_unknown
-from tq.contrib.django.async_transactions import ConnectionHandle
-from tq.contrib.django.commit_outbox import find_atomic_block, send_request, split_into_requests
+from tq.contrib.django.async_transactions import ConnectionHandle, find_atomic_block
+from tq.contrib.django.commit_outbox import send_request, split_into_requests
 from tq.contrib.django.outbox import MIGRATE_REMEDY, get_outbox_alias, wake_relays
 from tq.contrib.django.real_brokers import is_testing
 from tq.contrib.outbox.inserts import COLUMNS, Rows, build_rows, explain_missing_table

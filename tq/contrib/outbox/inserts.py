@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import sqlite3
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
+
+import attrs
 
 from tq.client.operations.outbox import OutboxEntry
 from tq.contrib.outbox.destinations import join_type
@@ -29,12 +32,23 @@ def build_rows(submissions: list[OutboxEntry]) -> Rows:
     ]
 
 
-def build_insert(placeholders: Sequence[str]) -> str:
+@attrs.frozen
+class TableOutbox:
+    """An outbox that inserts rows into ``tq_outbox`` by calling ``insert_rows``."""
+
+    insert_rows: Callable[[Rows], Awaitable[None] | None]
+
+    def write(self, submissions: list[OutboxEntry]) -> Awaitable[None] | None:
+        return self.insert_rows(build_rows(submissions))
+
+
+def _build_insert(placeholders: Sequence[str]) -> str:
     return f"INSERT INTO tq_outbox ({', '.join(COLUMNS)}) VALUES ({', '.join(placeholders)})"
 
 
-_FORMAT: Final = build_insert(["%s"] * len(COLUMNS))
-_NUMBERED: Final = build_insert([f"${number + 1}" for number in range(len(COLUMNS))])
+_QMARK: Final = _build_insert(["?"] * len(COLUMNS))
+_FORMAT: Final = _build_insert(["%s"] * len(COLUMNS))
+_NUMBERED: Final = _build_insert([f"${number + 1}" for number in range(len(COLUMNS))])
 
 
 @contextmanager
@@ -55,6 +69,11 @@ def insert_with_cursor(connection: Any, rows: Rows, remedy: str = CREATE_REMEDY)
     """Insert through a psycopg, psycopg2 or Django connection. ``remedy`` says how to create a missing table."""
     with explain_missing_table(remedy), connection.cursor() as cursor:
         cursor.executemany(_choose_statement(cursor), rows)
+
+
+def insert_with_sqlite3(connection: sqlite3.Connection, rows: Rows) -> None:
+    with explain_missing_table(CREATE_REMEDY):
+        connection.executemany(_QMARK, rows)
 
 
 async def insert_with_async_cursor(connection: Any, rows: Rows) -> None:

@@ -616,7 +616,8 @@ class Relay:
         # A conflict is harmless if the row's tasks were revoked, or were already delivered by an earlier row.
         if isinstance(error, Conflict) and not is_key_conflict(error):
             client, timeout = self._client, SEND_TIMEOUT_S
-            if is_obsolete(client, row.data, timeout) or repeats_replaced_task(client, row.data, items, timeout):
+            is_dropped = is_obsolete(client, row.data, timeout, is_replayed=read_parent(row.type) is not None)
+            if is_dropped or repeats_replaced_task(client, row.data, items, timeout):
                 self._delivered.append(row)
                 return
             if (data := with_existing_payloads(client, row.data, items, timeout)) is not None:

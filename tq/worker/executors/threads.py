@@ -36,6 +36,7 @@ from tq.worker.attempts.completions import CompletionQueue, Wake
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.executors.interrupt import cancel_interrupt, interrupt, release_leaked_locks
 from tq.worker.executors.invoke import invoke
+from tq.worker.process_state.thread_locals import RAISED_KINDS, THREAD_LOCALS
 
 THREAD: Final = "thread"
 
@@ -134,6 +135,9 @@ class HandlerThread(threading.Thread):
                 self._leave_handler()
             if self._is_interrupted:
                 release_leaked_locks()
+            elif outcome.kind in RAISED_KINDS:
+                THREAD_LOCALS.roll_back()  # This frees the database's locks before the next garbage collection.
+            if self._is_interrupted or outcome.kind in RAISED_KINDS:  # The thread's sessions end with it.
                 self.is_retired = True
                 self._on_finished(attempt, outcome)
                 return

@@ -11,10 +11,11 @@ import pytest
 
 from tests.integration.cluster.embedded import dying_tasks
 from tests.integration.cluster.embedded.queues import GUIDE_FILES, WAIT_S, run_script, until
+from tests.support.outbox import begin_outbox
 from tq import App, Snooze
 from tq.app.embedded import problem_watch
 from tq.bench.processes import TQ_COMMAND
-from tq.contrib.outbox import create_tables, outbox
+from tq.contrib.outbox import create_tables
 
 # For each way to die: whether the worker sees the death, and therefore warns about it immediately.
 DEATHS = {
@@ -82,7 +83,7 @@ def test_full_disk_and_stalled_outbox_are_problems_but_the_process_is_healthy(tm
     queue = app.embedded(tmp_path / "queue", outbox=url)
     with queue, closing(sqlite3.connect(tmp_path / "shop.db", timeout=WAIT_S)) as database:
         until(lambda: list_warnings(caplog, "tq.problems"))
-        with database, outbox(database):
+        with database, begin_outbox(database):
             ping.submit()
             database.execute("UPDATE tq_outbox SET created_ms = created_ms - 120000")
         until(lambda: {problem.code for problem in queue.problems()} == {"disk", "outbox_stalled"})

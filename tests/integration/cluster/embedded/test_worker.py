@@ -17,8 +17,9 @@ import trio
 import uvloop
 
 from tests.integration.cluster.embedded.queues import WAIT_S, until
+from tests.support.outbox import begin_outbox
 from tq import App, InvalidState, ResourceFailed, Retry, TaskFailed, WaitTimeout, as_completed, current, resource, step
-from tq.contrib.outbox import create_tables, outbox
+from tq.contrib.outbox import create_tables
 
 ONCE = Retry(max_attempts=1)
 
@@ -286,7 +287,7 @@ def test_outbox_is_relayed(app, directory, tmp_path):
     url = f"sqlite:///{tmp_path}/shop.db"
     create_tables(url)
     with app.embedded(directory, outbox=url), closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
-        with connection, outbox(connection):
+        with connection, begin_outbox(connection):
             handle = two.submit()
         until(lambda: app.client.list(type=two.name).tasks)
         assert handle.result(timeout=WAIT_S) == 2

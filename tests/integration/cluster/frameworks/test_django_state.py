@@ -167,8 +167,6 @@ def run(client: Client, type: str, **arguments):
 @pytest.mark.timeout(300)
 def test_development_worker(sandbox: Sandbox, server) -> None:
     assert manage(sandbox, "migrate").wait(120) == 0
-    with psycopg.connect(server.url) as connection:
-        connection.execute("INSERT INTO tq_outbox (task, type, queue, created_ms, data) VALUES ('', '', '', 0, '')")
     broker = sandbox.broker()
     broker.start_ready()
     worker = manage(sandbox, "tq_worker", "-c", "1", brokers=broker.address)
@@ -181,8 +179,6 @@ def test_development_worker(sandbox: Sandbox, server) -> None:
                 assert [each["active"] for each in steps] == [[language, "Asia/Tokyo", "tenant", "/tenant/"]] * 3, place
                 caches |= {each["cache"] for each in (start, *steps)}
             assert len(caches) <= 2, place  # The slot has one, and the step's thread has another.
-
-        eventually("the missing relay is reported", lambda: "manage.py tq_outbox" in worker.log.read_text(), worker, 60)
 
         def render() -> set[str]:
             return {run(client, "render-thread"), run(client, "render-process")}

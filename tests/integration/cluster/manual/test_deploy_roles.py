@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 
 from tests.integration.cluster.processes import ROOT, TQ_COMMAND, Sandbox, eventually
+from tests.support.outbox import begin_outbox
 from tq import Client
-from tq.contrib.outbox import outbox
 
 APP = """
 import os
@@ -65,7 +65,7 @@ def deployment():
         worker = sandbox.process("worker", [*TQ_COMMAND, "worker", "shop", "--name", "spare"], environ=environ)
         worker.start()
         with Client(node.address) as admin, closing(sqlite3.connect(sandbox.folder / "shop.db")) as database:
-            with database, outbox(database):
+            with database, begin_outbox(database):
                 admin.submit("relayed", queue="shop")
             admin.cancel(admin.submit("mail", queue="shop").id)
             admin.run_cron("kept")

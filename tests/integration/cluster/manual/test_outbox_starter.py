@@ -18,6 +18,7 @@ with closing(sqlite3.connect("shop.db")) as connection, memory_broker() as broke
     connection.executescript(";".join(statements("sqlite")))
     broker.use(app)
     with connection, outbox(connection):
+        connection.execute("BEGIN")
         renewals = start_renewals.submit(list(range(30)))
         order = charge.submit(99)
     assert Relay("sqlite:///shop.db", app).send() == 2

@@ -24,6 +24,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from tests.integration.cluster.processes import ROOT, Broker, Sandbox, eventually
+from tests.support.outbox import begin_outbox
 from tests.support.postgresql import Server, postgresql
 from tq import App, Client, InvalidState, PermissionDenied
 from tq.auth import api_keys
@@ -70,7 +71,7 @@ def connect(url: str) -> Any:
 
 def place_order(connection: Any, number: int) -> None:
     connection.execute(f"INSERT INTO orders VALUES ({number})")
-    with outbox(connection):
+    with begin_outbox(connection):
         charge.submit(number)
 
 
@@ -197,6 +198,7 @@ def test_outbox_accepts_each_connection_type(sandbox: Sandbox, server: Server) -
 
     async def submit_async() -> None:
         async with await psycopg.AsyncConnection.connect(server.url) as connection:
+            await connection.execute("SELECT 1")
             with outbox(connection):
                 await charge.asubmit(4)
                 with pytest.raises(InvalidState, match=r"await task\.asubmit"):
@@ -211,7 +213,7 @@ def test_outbox_accepts_each_connection_type(sandbox: Sandbox, server: Server) -
         await aengine.dispose()
 
     with Client(broker.address) as client, Relay(server.url, client, every=3_600):
-        with psycopg.connect(server.url) as connection, outbox(connection):
+        with psycopg.connect(server.url) as connection, begin_outbox(connection):
             charge.submit(1)
         with Session(engine) as session, session.begin(), outbox(session):
             charge.submit(2)
@@ -235,7 +237,7 @@ def test_rows_stay_if_the_key_lacks_permission(sandbox: Sandbox) -> None:
     broker.start_ready()
     with Client(broker.address, api_key=secret) as admin:
         connection = connect(url)
-        with outbox(connection):
+        with begin_outbox(connection):
             charge.submit(1)
             charge.options(queue="salaries").submit(2)
             charge.task(3).then(charge.options(queue="salaries").task(3)).submit()
@@ -267,7 +269,7 @@ def test_celery_calls_are_stored_without_contacting_a_broker(sandbox: Sandbox) -
         return x + y
 
     connection = connect(url)
-    with outbox(connection):
+    with begin_outbox(connection):
         add.delay(1, 2)
         connection.rollback()
         result = add.delay(3, 4)

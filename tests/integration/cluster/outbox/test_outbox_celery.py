@@ -12,8 +12,9 @@ from celery import Celery, chord
 from celery.contrib.testing.worker import start_worker
 
 from tests.integration.cluster.processes import Sandbox
-from tq import Client
-from tq.contrib.outbox import Relay, create_tables, outbox
+from tests.support.outbox import begin_outbox
+from tq import Client, InvalidState
+from tq.contrib.outbox import Relay, create_tables
 
 pytestmark = pytest.mark.filterwarnings("ignore::celery.exceptions.SecurityWarning")
 
@@ -46,18 +47,19 @@ def test_chords_retries_replacements_and_revocations(
 
     @celery.task(bind=True, shared=False)
     def stubborn(self: Any) -> None:
-        with closing(sqlite3.connect(path)) as task_connection, task_connection, outbox(task_connection):
+        with closing(sqlite3.connect(path)) as task_connection, task_connection, begin_outbox(task_connection):
             echo.delay(-1)
             if self.request.retries == 0:
                 raise self.retry(countdown=0)
             raise self.replace(echo.s(5))
 
-    with connection, outbox(connection):  # No broker is running yet.
+    with connection, begin_outbox(connection):  # No broker is running yet.
         revoked = echo.delay(-2)
         joined = chord([echo.s(1), echo.s(2) | echo.s()], echo.s()).delay()
     broker.start_ready()
-    with connection, outbox(connection):
+    with connection, begin_outbox(connection), pytest.raises(InvalidState):
         revoked.revoke()
+    revoked.revoke()
     with Client(broker.address) as client:
         Relay(f"sqlite:///{path}", client).send()
         assert client.get(revoked.id).state == "cancelled"

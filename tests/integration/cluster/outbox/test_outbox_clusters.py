@@ -16,10 +16,11 @@ import pytest
 from tests.integration.cluster.processes import Broker, Sandbox, eventually, start_all, tq
 from tests.integration.cluster.security.node_certificates import issue
 from tests.support.certificates import Signer
+from tests.support.outbox import begin_outbox
 from tq import Client, ClientMiddleware, TaskSpec
 from tq.auth import api_keys
 from tq.client.parent_task import PARENT_TASK
-from tq.contrib.outbox import Relay, create_tables, destinations, outbox, relay, relay_lease
+from tq.contrib.outbox import Relay, create_tables, destinations, relay, relay_lease
 from tq.system import RealRandom
 
 KEY = api_keys.new(RealRandom()).text
@@ -55,7 +56,7 @@ def connect(url: str) -> sqlite3.Connection:
 
 
 def write(url: str, brokers: str) -> str:
-    with Client(brokers) as client, closing(connect(url)) as connection, connection, outbox(connection):
+    with Client(brokers) as client, closing(connect(url)) as connection, connection, begin_outbox(connection):
         return client.submit("ship").id
 
 
@@ -173,7 +174,12 @@ def test_rows_of_durable_tasks_are_skipped_or_delivered_like_others(clusters: li
     ids = []
     for number, broker in enumerate([other, own, other, own]):
         token = PARENT_TASK.set(bytes([number]) * 16)
-        with Client(broker.address) as client, closing(connect(url)) as connection, connection, outbox(connection):
+        with (
+            Client(broker.address) as client,
+            closing(connect(url)) as connection,
+            connection,
+            begin_outbox(connection),
+        ):
             ids += [item.id for item in client.submit_many([TaskSpec("ship")])]
         PARENT_TASK.reset(token)
     with Client(own.address, api_key=KEY) as client:

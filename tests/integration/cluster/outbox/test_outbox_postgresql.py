@@ -20,6 +20,7 @@ import pytest
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 
 from tests.integration.cluster.processes import ROOT, Broker, Sandbox, eventually
+from tests.support.outbox import begin_outbox
 from tests.support.postgresql import Server, pgbouncer, postgresql
 from tq import AsyncClient, Client
 from tq.bench.processes import Process
@@ -107,7 +108,7 @@ class Shop:
     def assert_delivers(self, relay: Process, tasks: int = 1) -> None:
         with Client(self.broker.address) as client:
             for _ in range(tasks):
-                with psycopg.connect(self.url()) as connection, outbox(connection):
+                with psycopg.connect(self.url()) as connection, begin_outbox(connection):
                     submitted = client.submit("ship", queue=self.name)
                 eventually("the row is sent", lambda: not self.query("SELECT seq FROM tq_outbox"), relay)
                 assert client.get(submitted.id).queue == self.name
@@ -193,7 +194,7 @@ def test_each_driver_writes_rows_of_its_transaction(shop: Shop, driver: Any, opt
     create_tables(shop.url())
     payload = bytes(range(256))
     with memory_broker() as broker, closing(driver.connect(shop.url(), **options)) as connection:
-        with outbox(connection):
+        with begin_outbox(connection):
             broker.client.submit("ship")
             connection.rollback()
             committed = broker.client.submit("ship", payload)
@@ -209,6 +210,7 @@ def test_concurrent_submissions_share_an_asynchronous_session(shop: Shop, is_sco
         make = async_sessionmaker(engine)
         session = async_scoped_session(make, asyncio.current_task) if is_scoped else make()
         async with AsyncClient(shop.broker.address) as client:
+            await session.begin()
             with outbox(session):
                 await asyncio.gather(*(client.submit("ship") for _ in range(3)))
         await session.commit()
@@ -248,7 +250,7 @@ def test_database_without_an_encoding(server: Server) -> None:
     url = server.url.replace("/postgres?", "/ascii?")
     create_tables(url)
     with memory_broker() as broker:
-        with psycopg.connect(url) as connection, outbox(connection):
+        with psycopg.connect(url) as connection, begin_outbox(connection):
             submitted = broker.client.submit("ship")
         Relay(url, broker.client).send()
         assert broker.client.states([submitted.id]) == ["pending"]
@@ -263,7 +265,7 @@ def test_two_phase_commit(shop: Shop, program: str) -> None:
         create_tables(shop.url())
     with memory_broker() as broker, psycopg.connect(shop.url()) as connection:
         connection.tpc_begin(shop.name)
-        with outbox(connection):
+        with begin_outbox(connection):
             broker.client.submit("ship")
         connection.tpc_prepare()
         assert Relay(shop.url(), broker.client).send() == 0

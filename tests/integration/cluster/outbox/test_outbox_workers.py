@@ -19,10 +19,11 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.integration.cluster.processes import ROOT, Broker, Sandbox, eventually, tq_within
+from tests.support.outbox import begin_outbox
 from tests.support.postgresql import postgresql
 from tq import App, Client
 from tq.bench.processes import TQ_COMMAND, find_free_ports
-from tq.contrib.outbox import Relay, create_tables, diagnosis, outbox
+from tq.contrib.outbox import Relay, create_tables, diagnosis
 
 TASKS = """
 import multiprocessing, os
@@ -59,6 +60,7 @@ def count(number):
     write(number)
     connection = sqlite3.connect("shop.db", timeout=60)
     with connection, outbox(connection):
+        connection.execute("BEGIN")
         if number < 3:
             count.delay(number + 1)
     connection.close()
@@ -106,7 +108,7 @@ def connection(url: str) -> Iterator[sqlite3.Connection]:
 
 
 def commit(connection, client, number, type="note"):
-    with outbox(connection):
+    with begin_outbox(connection):
         submitted = client.submit(type, json.dumps({"number": number}).encode(), content_type="application/json")
     connection.commit()
     return submitted.id
@@ -142,7 +144,7 @@ def test_killing_the_sending_worker_under_load_loses_no_committed_task(sandbox, 
             while not is_done.wait(0.005):
                 commit(connection, client, len(committed))
                 committed.append(len(committed))
-                with outbox(connection):
+                with begin_outbox(connection):
                     client.submit("note", b'{"number": -1}', content_type="application/json")
                 connection.rollback()
 
@@ -266,7 +268,7 @@ def check_diagnosis(broker, client, url, connection):
 
     assert find_states() == ["ok"]
     unknown = "0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90"
-    with App(broker.address) as app, outbox(connection):
+    with App(broker.address) as app, begin_outbox(connection):
         task = app.task(name="note")(lambda number: None)
         ids = [task.submit(1).id, task.task(2).then(task).submit().id, task.options(depends_on=[unknown]).submit(3).id]
     connection.commit()

@@ -42,6 +42,7 @@ from tq.web import brief_connections
 
 database = sqlite3.connect("shop.db")
 with outbox(database):
+    database.execute("BEGIN")
     relayed = shop.child.submit()
 print(list(database.iterdump()))
 database.commit()

@@ -12,8 +12,9 @@ import django
 import pytest
 
 from tests.integration.cluster.processes import ROOT, Broker, Sandbox, tq
+from tests.support.outbox import begin_outbox
 from tq import Client
-from tq.contrib.outbox import create_tables, outbox
+from tq.contrib.outbox import create_tables
 
 JOBS = """
 from tq import App
@@ -45,6 +46,7 @@ def yearly() -> None: ...
 @app.task(name="count_down")
 def count_down(number: int) -> None:
     with closing(sqlite3.connect("shop.db", timeout=60)) as connection, connection, outbox(connection):
+        connection.execute("BEGIN")
         if number:
             count_down.submit(number - 1)
 """
@@ -111,7 +113,7 @@ def test_burst_relays_the_rows_that_its_tasks_write(sandbox: Sandbox, broker: Br
     with Client(broker.address) as client, closing(sqlite3.connect(sandbox.folder / "shop.db")) as connection:
         client.set_queue("default", max_length=1)
         client.set_queue("unserved", max_length=1)
-        with connection, outbox(connection):
+        with connection, begin_outbox(connection):
             for queue in ("unserved", "default") * 2:
                 submit(client, "count_down", 2, queue=queue)
         assert run_burst(sandbox, broker.address, "--outbox", url)["in_outbox"] == 1

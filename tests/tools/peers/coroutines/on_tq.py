@@ -2,9 +2,9 @@ from __future__ import annotations
 
 import psycopg
 
+from tests.support.outbox import begin_outbox
 from tests.tools.peers.coroutines.order import Order, run_task
 from tq import App
-from tq.contrib.outbox import outbox
 
 app = App()
 
@@ -22,5 +22,5 @@ submit = ran.asubmit
 
 
 async def submit_in(connection: psycopg.AsyncConnection, order: Order) -> None:
-    with outbox(connection):
+    with begin_outbox(connection):
         await ran.asubmit(order)

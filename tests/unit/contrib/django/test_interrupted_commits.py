@@ -22,7 +22,6 @@ from tq.app.durable import step_timeout
 from tq.contrib.django import Connections, app, on_commit
 from tq.contrib.django.framework import framework
 from tq.contrib.django.outbox import wake_relays
-from tq.contrib.outbox.session_watch import watch_block
 from tq.runtime.commits import is_committing
 from tq.testing import memory_broker
 from tq.worker.executors import interrupt
@@ -140,7 +139,7 @@ def test_only_a_django_commit_with_hooks_to_lose_delays_an_interrupt(phase, hook
     assert seen == [phase == "commit" and hook is list]
 
 
-@pytest.mark.parametrize("hook", [None, "outbox", "after_commit", "after_transaction_end"])
+@pytest.mark.parametrize("hook", [None, "after_commit", "after_transaction_end"])
 @pytest.mark.parametrize("phase", ["release_savepoint", "before_commit", "commit"])
 def test_only_a_sqlalchemy_commit_with_hooks_to_lose_delays_an_interrupt(phase, hook):
     """The flush belongs to the phase of ``before_commit``, in which an interrupt must still roll back."""
@@ -148,14 +147,12 @@ def test_only_a_sqlalchemy_commit_with_hooks_to_lose_delays_an_interrupt(phase, 
     with Session(engine) as session:
         target = session if phase == "before_commit" else engine
         event.listen(target, phase, lambda *_: seen.add(is_committing(threading.get_ident())))
-        if hook == "outbox":
-            watch_block(session)
-        elif hook:
+        if hook:
             event.listen(session, hook, lambda *_: None)
         with session.begin(), session.begin_nested():
             session.connection()
     engine.dispose()
-    assert seen == {phase == "commit" and hook not in (None, "outbox")}
+    assert seen == {phase == "commit" and hook is not None}
 
 
 def raise_stopped(*_):

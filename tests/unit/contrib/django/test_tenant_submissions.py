@@ -212,6 +212,4 @@ def by_type(**apps):
 def test_an_outbox_in_each_tenants_schema_is_reported_without_stopping_the_site(settings, is_reported):
     with override_settings(**{"TQ_OUTBOX": "default"} | settings):
         found = [(message.id, message.is_serious()) for message in checks.run_checks(databases=["default"])]
-    assert [each for each in found if each[0] != "tq.E002"] == [
-        ("tq.W001", False)
-    ] * is_reported  # Nothing is migrated.
+    assert [each for each in found if each[0] != "tq.E002"] == [("tq.W001", False)] * is_reported

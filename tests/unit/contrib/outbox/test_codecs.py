@@ -2,10 +2,11 @@
 
 import pytest
 
+from tests.support.outbox import begin_outbox
 from tests.unit.app.custom_codecs import Randomized
 from tests.unit.contrib.outbox.fixtures import broker, connection, rows, url
 from tq import App
-from tq.contrib.outbox import Relay, outbox
+from tq.contrib.outbox import Relay
 
 __all__ = ["broker", "connection", "url"]
 app = App(codec=Randomized())
@@ -22,14 +23,14 @@ def test_repeats_are_delivered_as_duplicates(url, connection, broker, option):
     keyed = charge.options(**option)
 
     def write():
-        with connection, outbox(connection):
+        with connection, begin_outbox(connection):
             keyed.submit(1)
         Relay(url, app).send()
 
     write()
     write()
     original = keyed.submit(1)
-    with connection, outbox(connection):
+    with connection, begin_outbox(connection):
         keyed.task(1).then(charge).submit()
     Relay(url, app).send()
     assert (original.outcome, len(app.client.list().tasks)) == ("duplicate", 2)
@@ -40,7 +41,7 @@ def test_other_options_are_still_a_conflict(url, connection, broker):
     broker.use(app)
     charge.options(idempotency_key="k").submit(1)
     for options in ({}, {"priority": 1}):
-        with connection, outbox(connection):
+        with connection, begin_outbox(connection):
             charge.options(idempotency_key="k", **options).submit(1)
     Relay(url, app).send()
     assert rows(connection) == 1
@@ -51,7 +52,7 @@ def test_repeat_of_a_purged_task_is_dropped(url, connection, broker):
     original = charge.options(idempotency_key="k").submit(1)
     original.cancel()
     app.client.purge(original.id)
-    with connection, outbox(connection):
+    with connection, begin_outbox(connection):
         charge.options(idempotency_key="k").submit(1)
     Relay(url, app).send()
     assert (rows(connection), app.client.list().tasks) == (0, [])

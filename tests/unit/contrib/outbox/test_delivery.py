@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.outbox import begin_outbox
 from tests.unit.contrib.outbox.fixtures import app, arguments, broker, connection, double, rows, url
-from tq.contrib.outbox import Relay, outbox, relay
+from tq import group
+from tq.contrib.outbox import Relay, relay
 from tq.errors import ConfigError, Unsupported
 
 __all__ = ["broker", "connection", "url"]
@@ -15,7 +17,7 @@ PAYLOADS = [b'{"number":%d}' % number for number in range(5)]
 
 @pytest.fixture(autouse=True)
 def handles(connection, broker):
-    with connection, outbox(connection):
+    with connection, begin_outbox(connection):
         return [double.submit(number) for number in range(5)]
 
 
@@ -53,3 +55,23 @@ def test_rows_that_could_not_be_deleted_are_recognized_days_later(url, connectio
     )
     Relay(url, app).send()
     assert (arguments(broker), rows(connection)) == (PAYLOADS[1:], 0)
+
+
+KEYED = {
+    "task": lambda key: double.options(idempotency_key=key).submit(1),
+    "batch": lambda key: double.options(idempotency_key=key).submit_many([(1,)])[0],
+    "chain": lambda key: double.task(1).then(double).submit(idempotency_key=key),
+    "group": lambda key: group([double.task(1), double.task(2)]).submit(idempotency_key=key),
+}
+
+
+@pytest.mark.parametrize("submit", KEYED.values(), ids=KEYED)
+def test_repeated_idempotency_key_returns_the_existing_id(url, broker, connection, submit):
+    ids = []
+    for key in ("a", "a", "b"):
+        with connection, begin_outbox(connection):
+            ids.append(submit(key).id)
+        Relay(url, app).send()
+    assert ids[0] == ids[1] != ids[2]
+    assert None not in broker.client.states(ids)
+    assert connection.execute("SELECT count(*) FROM tq_outbox").fetchone() == (0,)

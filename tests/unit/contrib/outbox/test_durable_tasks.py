@@ -7,9 +7,10 @@ from contextlib import closing
 
 import pytest
 
+from tests.support.outbox import begin_outbox
 from tests.unit.contrib.outbox.fixtures import connection, rows, url
 from tq import App, Fatal, group
-from tq.contrib.outbox import Relay, outbox
+from tq.contrib.outbox import Relay
 from tq.testing import memory_broker
 
 __all__ = ["connection", "url"]
@@ -27,7 +28,7 @@ def test_rows_of_a_failed_task_are_delivered_in_order(
 
     @app.durable_task(name="order", wait_for_cleanup=wait_for_cleanup)
     def order() -> None:
-        with closing(sqlite3.connect(url.removeprefix("sqlite:///"))) as own, own, outbox(own):
+        with closing(sqlite3.connect(url.removeprefix("sqlite:///"))) as own, own, begin_outbox(own):
             note.submit("single")
             group([note.task("member")]).submit()
         raise Fatal("declined")
@@ -37,7 +38,7 @@ def test_rows_of_a_failed_task_are_delivered_in_order(
         handle = order.submit()
         broker.advance(1)
         assert handle.status().state == "dead"
-        with connection, outbox(connection):
+        with connection, begin_outbox(connection):
             note.submit("unrelated")
         Relay(url, app).send()
         broker.advance(1)

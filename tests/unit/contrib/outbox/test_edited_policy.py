@@ -2,10 +2,11 @@
 
 import pytest
 
+from tests.support.outbox import begin_outbox
 from tests.unit.app.client_middleware import RequestId
 from tests.unit.app.edited_declarations import EDITS, FORMS, declare
 from tests.unit.contrib.outbox.fixtures import broker, connection, rows, url
-from tq.contrib.outbox import Relay, outbox
+from tq.contrib.outbox import Relay
 
 __all__ = ["broker", "connection", "url"]
 
@@ -17,7 +18,7 @@ def deliver(url, connection, broker):
     def deliver(options, submit, middleware=()):
         app, task = declare(options)
         with app.use(broker.new_client(middleware=middleware)):
-            with connection, outbox(connection):
+            with connection, begin_outbox(connection):
                 submit(task)
             Relay(url, app).send()
         return len(list(broker.client.list_all())), rows(connection)

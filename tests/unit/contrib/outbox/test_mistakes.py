@@ -1,16 +1,17 @@
 """Mistakes with SQLAlchemy and FastAPI are reported, and correct programs are not."""
 
 import sqlite3
-from contextlib import closing, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, nullcontext
 
 import pytest
 from fastapi import Depends, FastAPI
 from fastapi.testclient import TestClient
-from sqlalchemy import create_engine, event, text
+from sqlalchemy import Delete, Insert, Update, create_engine, event, text
 from sqlalchemy.exc import OperationalError
-from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from tq import App
+from tq import App, InvalidState
 from tq.contrib.outbox import create_tables, outbox
 from tq.testing import memory_broker
 
@@ -31,26 +32,12 @@ def engine(tmp_path):
     engine.dispose()
 
 
-def list_warnings(caplog):
-    return [record.args for record in caplog.records if record.name == "tq.client.outbox"]
-
-
 def count_rows(engine):
     with engine.connect() as connection:
         return connection.scalar(text("SELECT count(*) FROM tq_outbox"))
 
 
-def test_submission_after_the_last_commit_is_reported(engine, caplog):
-    with Session(engine) as session, outbox(session):
-        ship.submit()
-        session.commit()
-        lost = ship.submit()
-        session.begin_nested().commit()
-        session.begin_nested().rollback()
-    assert (count_rows(engine), list_warnings(caplog)) == (1, [(lost.id,)])
-
-
-def test_committed_submissions_are_not_reported(engine, caplog):
+def test_transaction_that_the_caller_has_begun_needs_no_other_write(engine):
     with Session(engine) as session, session.begin(), outbox(session):
         ship.submit()
     with engine.begin() as connection, Session(connection) as session, outbox(session):
@@ -59,49 +46,45 @@ def test_committed_submissions_are_not_reported(engine, caplog):
     with Session(engine.execution_options(isolation_level="AUTOCOMMIT")) as session, outbox(session):
         session.commit()
         ship.submit()
-    assert (count_rows(engine), list_warnings(caplog)) == (3, [])
+    assert count_rows(engine) == 3
 
 
-def test_rollbacks_and_exceptions_are_not_reported(engine, caplog):
-    with Session(engine) as session, outbox(session):
-        session.commit()
+def test_blocks_own_error_is_not_replaced(engine):
+    with Session(engine) as session, pytest.raises(AttributeError), outbox(session):
+        ship.submit().missing()
+
+
+@pytest.mark.parametrize("name", ["after_insert", "before_flush", "after_flush"])
+@pytest.mark.parametrize("in_thread", [False, True])
+@pytest.mark.parametrize("commits", [False, True])
+def test_flush_after_the_block_uses_the_outbox(engine, name, in_thread, commits):
+    class Base(DeclarativeBase): ...
+
+    class Order(Base):
+        __tablename__ = "orders"
+        id: Mapped[int] = mapped_column(primary_key=True)
+
+    Base.metadata.create_all(engine)
+    with Session(engine) as session, ThreadPoolExecutor(1) as pool:
+        with outbox(session):
+            session.add(Order())
+        event.listen(Order if name == "after_insert" else session, name, lambda *_: ship.submit())
+        ship.submit()  # This is not part of a flush.
+        pool.submit(session.flush).result() if in_thread else session.flush()
+        session.commit() if commits else session.rollback()
+    assert (count_rows(engine), len(app.client.list().tasks)) == (commits, 1)
+
+
+@pytest.mark.parametrize("writes", [(Insert, Update, Delete), (Update, Delete)])
+def test_routing_session_writes_to_its_primary(engine, writes):
+    class RoutingSession(Session):
+        def get_bind(self, mapper=None, clause=None, **_):
+            return engine if isinstance(clause, writes) else engine.execution_options(isolation_level="AUTOCOMMIT")
+
+    with RoutingSession() as session, outbox(session):
         ship.submit()
         session.rollback()
-    with Session(engine) as session, outbox(session):
-        session.commit()
-        with session.begin_nested() as savepoint:
-            ship.submit()
-            savepoint.rollback()
-    with Session(engine) as session, outbox(session):
-        session.commit()
-        ship.submit()
-        session.begin_nested()
-        session.rollback()
-    with Session(engine) as session, suppress(OSError), outbox(session):
-        session.commit()
-        ship.submit()
-        raise OSError
-    with suppress(OSError), Session(engine) as session:
-        with outbox(session):
-            session.commit()
-            ship.submit()
-        raise OSError
-    assert (count_rows(engine), list_warnings(caplog)) == (0, [])
-
-
-def test_teardown_after_a_failed_request_is_not_reported(engine, caplog):
-    session = scoped_session(sessionmaker(engine))
-    with suppress(OSError), outbox(session):
-        session.commit()
-        ship.submit()
-        raise OSError
-    session.close()
-    with suppress(OSError):
-        with outbox(session):
-            ship.submit()
-        raise OSError
-    session.remove()
-    assert (count_rows(engine), list_warnings(caplog)) == (0, [])
+    assert count_rows(engine) == 0
 
 
 def test_session_listener_can_open_the_first_block(engine):
@@ -129,8 +112,8 @@ def test_unhashable_session_is_accepted(engine, method):
     assert count_rows(engine) == 1
 
 
-@pytest.mark.parametrize(("is_async", "rows", "warnings"), [(False, 0, 1), (True, 1, 0)])
-def test_dependency_that_does_not_cover_its_route_is_reported(engine, caplog, is_async, rows, warnings):
+@pytest.mark.parametrize("is_async", [False, True])
+def test_dependency_that_does_not_cover_its_route_raises(engine, is_async):
     def begin():
         with Session(engine) as session, session.begin(), outbox(session):
             yield
@@ -141,8 +124,9 @@ def test_dependency_that_does_not_cover_its_route_is_reported(engine, caplog, is
 
     api = FastAPI(dependencies=[Depends(abegin if is_async else begin)])
     api.post("/")(lambda: ship.submit().id)
-    TestClient(api).post("/").raise_for_status()
-    assert (count_rows(engine), len(list_warnings(caplog))) == (rows, warnings)
+    with nullcontext() if is_async else pytest.raises(InvalidState):
+        TestClient(api).post("/").raise_for_status()
+    assert count_rows(engine) == is_async
 
 
 def test_error_for_a_dropped_table_gives_the_fix(engine):

@@ -13,6 +13,7 @@ import sqlalchemy
 import trio
 from sqlalchemy.orm import Session
 
+from tests.support.outbox import begin_outbox
 from tests.unit.contrib.outbox.fixtures import app, arguments, broker, connection, double, rows, url
 from tq import Client, Fatal, InvalidRequest, group
 from tq.contrib.outbox import Relay, admin, outbox, statements
@@ -32,13 +33,13 @@ def total(numbers: list[int]) -> int:
 
 
 def test_submission_becomes_a_row(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
-    with outbox(connection):
+    with begin_outbox(connection):
         handle = double.submit(1)
         double.submit_many([(2,), (3,)])
         broker.client.submit("echo", b"hello")
     assert arguments(broker) == []
     connection.commit()
-    with outbox(connection):
+    with begin_outbox(connection):
         double.submit(4)
     connection.rollback()
     assert Relay(url, app).send() == 4
@@ -49,7 +50,7 @@ def test_submission_becomes_a_row(url: str, connection: sqlite3.Connection, brok
 
 
 def test_workflow_becomes_a_row(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
-    with outbox(connection):
+    with begin_outbox(connection):
         handle = group(double.task(number) for number in range(1_100)).then(total).then(double).submit()
         other = double.task(1).then(double).submit()
     connection.commit()
@@ -62,7 +63,7 @@ def test_workflow_becomes_a_row(url: str, connection: sqlite3.Connection, broker
 def test_workflow_of_one_row_is_cancelled_as_a_whole(
     url: str, connection: sqlite3.Connection, broker: MemoryBroker
 ) -> None:
-    with outbox(connection):
+    with begin_outbox(connection):
         id = group(double.task(number) for number in range(3)).then(total).then(double).submit().id
     connection.commit()
     Relay(url, app).send()
@@ -95,7 +96,7 @@ def check(number: int) -> int:
 def test_final_group_keeps_its_policy(
     url: str, connection: sqlite3.Connection, broker: MemoryBroker, failed: Any, expected: list[str], extend: Any
 ) -> None:
-    with outbox(connection):
+    with begin_outbox(connection):
         id = extend(group([check.task(1), check.task(-1)], failed=failed)).submit().id
     connection.commit()
     Relay(url, app).send()
@@ -105,7 +106,7 @@ def test_final_group_keeps_its_policy(
 
 
 def test_invalid_task_is_rejected_inside_the_transaction(connection: sqlite3.Connection, broker: MemoryBroker) -> None:
-    with outbox(connection):
+    with begin_outbox(connection):
         with pytest.raises(InvalidRequest, match="queue"):
             broker.client.submit("echo", queue=" shop")
         with pytest.raises(InvalidRequest, match="argument 'number'"):
@@ -119,11 +120,11 @@ def test_invalid_connection_is_rejected(url: str) -> None:
 
 
 def test_block_applies_only_to_its_thread_until_it_exits(connection: sqlite3.Connection, broker: MemoryBroker) -> None:
-    with outbox(connection):
+    with begin_outbox(connection):
         thread = threading.Thread(target=double.submit, args=(1,))
         thread.start()
         thread.join()
-        with outbox(connection):
+        with begin_outbox(connection):
             double.submit(2)
         double.submit(3)
     double.submit(4)
@@ -140,7 +141,7 @@ async def test_block_applies_to_coroutines(url: str, connection: sqlite3.Connect
         double.submit(3)
 
     async with trio.open_nursery() as nursery:
-        with outbox(connection):
+        with begin_outbox(connection):
             await double.asubmit(1)
             await broker.async_client.submit("echo", b"2")
             nursery.start_soon(late)
@@ -160,6 +161,7 @@ def test_sqlalchemy_connection_writes_rows(url: str, connection: sqlite3.Connect
             raise ArithmeticError
         session.commit()
         double.submit(4)
+        session.rollback()
     with engine.begin() as other, outbox(other):
         double.submit(5)
     engine.dispose()
@@ -171,7 +173,7 @@ def test_sqlalchemy_connection_writes_rows(url: str, connection: sqlite3.Connect
 
 
 def submit_at(connection: sqlite3.Connection, ago_s: float, **options: Any) -> None:
-    with outbox(connection):
+    with begin_outbox(connection):
         double.options(**options).submit(1)
     connection.execute("UPDATE tq_outbox SET created_ms = created_ms - ?", (ago_s * 1000,))
     connection.commit()
@@ -191,7 +193,7 @@ def test_expiry_counts_from_the_submission(url: str, connection: sqlite3.Connect
 
 def test_full_queue_blocks_only_its_own_rows(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
     broker.client.set_queue("small", max_length=1)
-    with outbox(connection):
+    with begin_outbox(connection):
         first = double.options(queue="small").submit(1)
         parent = double.options(queue="small").submit(2)
         double.options(depends_on=[parent.id]).submit(3)
@@ -209,7 +211,7 @@ def test_full_queue_blocks_only_its_own_rows(url: str, connection: sqlite3.Conne
 
 def test_rejected_row_stays_with_its_error(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
     broker.client.submit("echo", b"other", id="0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90")
-    with outbox(connection):
+    with begin_outbox(connection):
         double.options(id="0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90").submit(1)
         double.submit(2)
         double.options(depends_on=["0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c91"]).task(3).then(double).submit()
@@ -228,7 +230,7 @@ def test_row_is_not_resent_after_the_deduplication_window(
     url: str, connection: sqlite3.Connection, broker: MemoryBroker
 ) -> None:
     """Two rows were sent two days ago, and the brokers know only one of them."""
-    with outbox(connection):
+    with begin_outbox(connection):
         known, unknown, new = (double.submit(number) for number in range(3))
     connection.commit()
     data = connection.execute("SELECT * FROM tq_outbox").fetchall()
@@ -247,7 +249,7 @@ def test_row_is_not_resent_after_the_deduplication_window(
 
 
 def test_relay_thread_retries_until_stopped(url: str, connection: sqlite3.Connection) -> None:
-    with outbox(connection):
+    with begin_outbox(connection):
         double.submit(1)
     connection.commit()
     with Client("127.0.0.1:1", unreachable_timeout=0) as client, Relay(url, client, every=0.01) as relay:

@@ -7,9 +7,10 @@ from contextlib import suppress
 
 import pytest
 
+from tests.support.outbox import begin_outbox
 from tests.unit.contrib.outbox.fixtures import app, broker, connection, double, url
 from tq.client.models import Submitted
-from tq.contrib.outbox import Relay, outbox, relay
+from tq.contrib.outbox import Relay, relay
 from tq.errors import DiskFull, InvalidRequest, QueueFull, TqError
 
 __all__ = ["broker", "connection", "url"]
@@ -30,7 +31,7 @@ def test_mark_stays_only_after_a_resend(
         raise error
 
     monkeypatch.setattr(relay, "_send", reject)
-    with connection, outbox(connection):
+    with connection, begin_outbox(connection):
         double.submit(1)
         double.submit(2)
     with suppress(DiskFull):

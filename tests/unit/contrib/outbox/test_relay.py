@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 
 from tests.integration.cluster.processes import tq_within
+from tests.support.outbox import begin_outbox
 from tests.unit.contrib.outbox.fixtures import app, arguments, broker, connection, double, rows, url
 from tq import ClientMiddleware
-from tq.contrib.outbox import Relay, admin, create_tables, outbox, relay
+from tq.contrib.outbox import Relay, admin, create_tables, relay
 from tq.contrib.outbox.tables import open_database, redact_url
 from tq.errors import ConfigError
 from tq.model.cbor import dumps
@@ -51,7 +52,7 @@ def records(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -
 
 
 def submit(connection: sqlite3.Connection, *numbers: int) -> None:
-    with connection, outbox(connection):
+    with connection, begin_outbox(connection):
         for number in numbers:
             double.submit(number)
 
@@ -78,7 +79,7 @@ def blocker(connection: sqlite3.Connection, broker: MemoryBroker, monkeypatch: p
     monkeypatch.setattr(relay, "FULL_QUEUE_BACKOFF_MS", 0)
     monkeypatch.setattr(relay, "BATCH_TASKS_MAX", 1)
     broker.client.set_queue("full", max_length=1)
-    with connection, outbox(connection):
+    with connection, begin_outbox(connection):
         double.options(queue="full").submit(0)
     submit(connection, 1, 2, 3)
     return broker.client.submit("echo", queue="full").id

@@ -6,15 +6,15 @@ from uuid import UUID
 
 import pytest
 
+from tests.support.outbox import begin_outbox
 from tests.unit.app.client_middleware import RequestId
 from tests.unit.contrib.outbox.fixtures import app, arguments, broker, connection, double, rows, url
 from tq import App
-from tq.contrib.outbox import Relay, admin, conflicts, outbox, relay, relay_lease, worker_relay
+from tq.contrib.outbox import Relay, admin, relay, relay_lease, worker_relay
 from tq.contrib.outbox.tables import open_database
 from tq.contrib.outbox.worker_relay import LEAVE_MS, MEASURE_INTERVAL_MS, WorkerRelay, open_worker_relay
 from tq.errors import ConfigError
 from tq.system import RealClock
-from tq.util.warn_once import OnceLogger
 
 __all__ = ["broker", "connection", "url"]
 
@@ -79,13 +79,13 @@ def test_rows_that_the_key_may_not_submit_go_to_another_relay(
     submit, left, create_relay, connection, broker, url, clock, caplog
 ):
     restricted = create_relay(queues=["default"])
-    with connection, outbox(connection):
+    with connection, begin_outbox(connection):
         submit(broker)
         double.submit(1)
     poll(restricted)
     clock.now_ms += LEAVE_MS + 1
     poll(restricted)
-    with connection, outbox(connection):
+    with connection, begin_outbox(connection):
         double.submit(4)
     poll(restricted)
     assert arguments(broker) == [b'{"number":1}', b'{"number":4}']
@@ -96,7 +96,7 @@ def test_rows_that_the_key_may_not_submit_go_to_another_relay(
 
 
 def test_key_that_may_not_submit_at_all_hands_over_the_lease(create_relay, connection, broker):
-    with connection, outbox(connection):
+    with connection, begin_outbox(connection):
         double.submit(1)
     poll(create_relay("viewer"))
     poll(create_relay())
@@ -104,7 +104,7 @@ def test_key_that_may_not_submit_at_all_hands_over_the_lease(create_relay, conne
 
 
 def test_unrestricted_worker_rejects_a_row_with_an_unknown_dependency(create_relay, connection, clock):
-    with connection, outbox(connection):
+    with connection, begin_outbox(connection):
         double.options(depends_on=["0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90"]).submit(1)
     sender = create_relay()
     poll(sender)
@@ -114,7 +114,7 @@ def test_unrestricted_worker_rejects_a_row_with_an_unknown_dependency(create_rel
 
 
 def test_outbox_is_measured_while_nothing_can_be_sent_but_not_while_it_is_unreadable(create_relay, connection, clock):
-    with connection, outbox(connection):
+    with connection, begin_outbox(connection):
         double.submit_many([(1,), (2,)])
         connection.execute("UPDATE tq_outbox SET created_ms = created_ms - 3600000")
     sender = create_relay("viewer")
@@ -131,7 +131,7 @@ def test_outbox_is_measured_while_nothing_can_be_sent_but_not_while_it_is_unread
 def test_polling_is_fast_after_a_row_and_returns_to_the_idle_rate(quiet_ms, pause_s, url, connection, broker, clock):
     sender = Relay(url, app)
     assert poll(sender) == 1
-    with connection, outbox(connection):
+    with connection, begin_outbox(connection):
         double.submit(1)
     poll(sender)
     clock.now_ms += quiet_ms
@@ -155,7 +155,7 @@ def test_repeat_with_other_volatile_headers_is_delivered(url, broker, connection
     notify = shop.task(name="notify")(lambda: None).options(idempotency_key="order:7")
     broker.use(shop)
     for _ in range(2):
-        with connection, outbox(connection):
+        with connection, begin_outbox(connection):
             notify.submit()
     open_worker_relay(url, shop, {}).send()
     assert connection.execute("SELECT count(*) FROM tq_outbox").fetchone() == (0,)
@@ -163,7 +163,7 @@ def test_repeat_with_other_volatile_headers_is_delivered(url, broker, connection
 
 
 @pytest.mark.parametrize(
-    ("headers", "is_reported"),
+    ("headers", "is_rejected"),
     [
         ({"tenant": "acme"}, False),
         ({"tenant": "acme", "traceparent": f"00-{'1' * 32}-{'2' * 16}-01"}, False),
@@ -171,14 +171,9 @@ def test_repeat_with_other_volatile_headers_is_delivered(url, broker, connection
         ({}, True),
     ],
 )
-def test_dropping_a_repeat_with_other_headers_is_reported(
-    headers, is_reported, url, connection, broker, caplog, monkeypatch
-):
-    monkeypatch.setattr(conflicts, "_DIFFERENT_HEADERS", OnceLogger("tq.outbox"))
+def test_repeat_with_other_headers_is_rejected(headers, is_rejected, url, connection, broker):
     for delay, each in ((20, {"tenant": "acme"}), (10, headers)):  # The delay makes each repeat a conflict.
-        with connection, outbox(connection):
-            handle = double.options(id=UUID(int=7), delay=delay, headers=each).submit(1)
+        with connection, begin_outbox(connection):
+            double.options(id=UUID(int=7), delay=delay, headers=each).submit(1)
         Relay(url, app).send()
-    assert rows(connection) == 0
-    warnings = [record.args for record in caplog.records if record.levelname == "WARNING"]
-    assert warnings == [(double.name, handle.id, "tenant")] * is_reported
+    assert connection.execute("SELECT error IS NOT NULL FROM tq_outbox").fetchall() == [(True,)] * is_rejected

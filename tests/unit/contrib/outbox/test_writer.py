@@ -20,6 +20,7 @@ from django.db import transaction
 from django.test.utils import override_settings
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
+from tests.support.outbox import begin_outbox
 from tests.unit.contrib.django_site import FILES
 from tq import App, InvalidRequest, InvalidState, NotFound, Retry, current, group, step
 from tq.contrib.django.celery_outbox import patch_celery
@@ -42,7 +43,7 @@ def charge() -> None: ...
 def sell(path: str, is_batch: bool) -> None:
     """Roll back on the first attempt, and commit on the second and third."""
     charge()
-    with closing(sqlite3.connect(path)) as connection, connection, outbox(connection):
+    with closing(sqlite3.connect(path)) as connection, connection, begin_outbox(connection):
         if is_batch:
             ship.submit_many([(7,)])
         else:
@@ -87,7 +88,7 @@ def test_a_durable_task_submits_one_task_after_a_rollback_and_a_replay(
 
 
 def test_submitting_and_waiting_is_rejected_before_a_row_is_written(broker: MemoryBroker, path: str) -> None:
-    with closing(sqlite3.connect(path)) as connection, outbox(connection):
+    with closing(sqlite3.connect(path)) as connection, begin_outbox(connection):
         with pytest.raises(InvalidState):
             ship.task(7).result(timeout=1)
         assert connection.execute("SELECT * FROM tq_outbox").fetchall() == []
@@ -130,17 +131,18 @@ def test_a_thread_that_inherits_the_block_writes_to_its_scoped_session(broker: M
     assert Relay(f"sqlite:///{path}", app).send() == 2
 
 
-def test_a_decorator_that_writes_to_the_session_of_another_thread_is_reported(broker, path, caplog):
+def test_a_decorator_writes_to_the_session_of_each_call(broker, path):
     engine = sqlalchemy.create_engine(f"sqlite:///{path}")
     scoped = scoped_session(sessionmaker(engine))
-    submit = outbox(scoped)(ship.submit)
-    scoped.remove()
-    submit(1)
-    assert not caplog.records
-    asyncio.run(asyncio.to_thread(submit, 2))
-    assert [(record.name, record.levelname) for record in caplog.records] == [("tq.client.outbox", "WARNING")]
-    scoped.commit()
-    scoped.remove()
+
+    @outbox(scoped)
+    def submit():
+        ship.submit(1)
+        scoped.commit()
+        scoped.remove()
+
+    submit()
+    asyncio.run(asyncio.to_thread(submit))
     engine.dispose()
     assert Relay(f"sqlite:///{path}", app).send() == 2
 
@@ -155,7 +157,7 @@ def test_a_misplaced_database_address_is_not_quoted(broker: MemoryBroker) -> Non
 
 
 def test_cancelling_an_undelivered_task_fails_and_names_the_outbox(broker: MemoryBroker, path: str) -> None:
-    with closing(sqlite3.connect(path)) as connection, connection, outbox(connection):
+    with closing(sqlite3.connect(path)) as connection, connection, begin_outbox(connection):
         handles: list[Any] = [ship.submit(1), ship.task(2).then(ship.task(3)).submit(), group([ship.task(4)]).submit()]
     for handle in handles:
         with pytest.raises(NotFound, match="outbox"):

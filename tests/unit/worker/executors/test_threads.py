@@ -12,6 +12,7 @@ import pytest
 from tests.unit.client.positions import inject_at
 from tests.unit.worker.executors.fake_loop import Loop
 from tests.unit.worker.jobs import OutcomeRecorder, create_attempt, request_stop
+from tq import Fatal, Snooze
 from tq.model.enums import COMPLETE, FAIL
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import RunningAttempt
@@ -277,3 +278,18 @@ def test_thread_starts_prefetched_successors_without_the_loop(rig: Rig) -> None:
     rig.until_ended(5)
     assert threads._thread_count == 1, "it was idle once, after the last one"
     threads.close()
+
+
+@pytest.mark.parametrize("error", [KeyError(), Fatal("no"), Snooze(1)], ids=repr)
+def test_attempt_that_raises_leaves_no_thread_local_data(rig: Rig, error: Exception) -> None:
+    local, seen = threading.local(), []
+
+    def handler(payload: bytes, ctx: Context) -> bytes:
+        seen.append(vars(local).setdefault("first", payload))
+        raise error
+
+    rig.handlers.register("t", handler)
+    for number in (1, 2):
+        rig.threads.start(create_attempt(rig.handlers, "t", b"%d" % number, number))
+        rig.until_ended(number)
+    assert seen == [b"1", b"2"]
