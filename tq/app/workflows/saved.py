@@ -11,12 +11,16 @@ from tq.app.workflows.handles import GroupHandle, WorkflowHandle
 from tq.client.ids import TaskId, to_bytes
 from tq.client.models import Submitted, TaskInfo
 from tq.client.operations.outbox_search import unless_in_outbox
+from tq.client.operations.workflows import WorkflowInfo
 from tq.client.sync_client import Client
 from tq.util.seconds import Seconds
 
 
 def restore_workflow(app: AppInterface, id: TaskId) -> Effects[WorkflowHandle[Any]]:
-    info = yield from unless_in_outbox(to_bytes("id", id), lambda: client_call(app, Client.workflow, id))
+    def read() -> Effects[WorkflowInfo]:
+        return (yield from client_call(app, Client.workflow, id))
+
+    info = yield from unless_in_outbox(to_bytes("id", id), read)
 
     def to_handle(part: TaskInfo) -> TaskHandle[Any]:
         submitted = Submitted(to_bytes("id", part.id), "", None)

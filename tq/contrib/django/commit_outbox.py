@@ -26,7 +26,7 @@ _send: Final = client_method(send)
 
 def find_commit_outbox(app: AppInterface) -> Outbox | None:
     handle = find_atomic_block()
-    return handle and _CommitOutbox(app, handle)
+    return None if handle is None else _CommitOutbox(app, handle)
 
 
 def send_request(app: AppInterface, entries: list[OutboxEntry], timeout_s: float | None) -> list[TqError | None]:

@@ -53,7 +53,7 @@ def _roll_back(local: Any) -> bool:
     return True
 
 
-def _list_classes(base: type) -> Iterator[type]:
+def _list_classes(base: type[object]) -> Iterator[type]:
     yield base
     for subclass in base.__subclasses__():
         yield from _list_classes(subclass)

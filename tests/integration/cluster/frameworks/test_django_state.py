@@ -6,7 +6,6 @@ import json
 import sys
 
 import django
-import psycopg
 import pytest
 
 from tests.integration.cluster.processes import ROOT, Sandbox, eventually
