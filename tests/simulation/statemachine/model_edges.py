@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from tq.errors import InvalidRequest, InvalidState, TqError
 from tq.model.enums import FINAL_STATES, State, SubmitOutcome
-from tq.model.task_spec import Spec
+from tq.model.task_spec import ON_SUCCESS, Spec
 
 if TYPE_CHECKING:
     from tests.simulation.statemachine.model import Model, Task
@@ -154,6 +154,11 @@ class Edges:
 
     def is_unreleased(self, task: Task) -> bool:
         return bool(task.spec.depends_on) and not task.released
+
+    def needs_stopping_task(self, task: Task) -> bool:
+        """Return whether a task needs the success of one that was cancelled on its own, and has yet to stop."""
+        needed = [self.model.tasks.get(id) for id, on in task.spec.depends_on if on == ON_SUCCESS]
+        return self.is_unreleased(task) and any(each and each.cancelling and each.is_withdrawn for each in needed)
 
     def validate_retry(self, task: Task) -> TqError | None:
         is_skipped = self.is_unreleased(task) and isinstance(self.evaluate(task), tuple)
