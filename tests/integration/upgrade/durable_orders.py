@@ -78,4 +78,4 @@ def sell(order: str) -> str:
 
 @getattr(app, "durable_task", app.task)  # Version 0.3.0 runs the same task type without checked replay.
 def sell_checked(order: str) -> str:
-    return str(sell(order))
+    return str(getattr(sell, "function", sell)(order))
