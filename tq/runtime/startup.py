@@ -14,6 +14,7 @@ from tq.runtime import (
     discarded_result,
     exit_hooks,
     frames,
+    instances,
     lock_waits,
     log_formats,
     process_config,
@@ -53,6 +54,7 @@ CAPABILITIES: Final = (
     task_variables.ASYNCIO_TASK,
     exit_hooks.EARLY_EXIT_HOOKS,
     process_config.PROCESS_CONFIG,
+    instances.INSTANCES,
 )
 """Every capability, after those that its probe uses."""
 

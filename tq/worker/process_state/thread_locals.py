@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import gc
 import sys
 import threading
-from collections.abc import Iterator
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from tq.model.enums import FAIL, PAUSE, SNOOZE
+from tq.runtime.instances import list_instances
 from tq.worker.attempts.outcomes import STOPPED
 
 RAISED_KINDS: Final = frozenset({FAIL, SNOOZE, PAUSE, STOPPED})
@@ -17,7 +16,7 @@ RAISED_KINDS: Final = frozenset({FAIL, SNOOZE, PAUSE, STOPPED})
 
 
 class _ThreadLocals:
-    """The process's ``threading.local`` objects. Only the garbage collector can list them, which takes milliseconds."""
+    """The process's ``threading.local`` objects. A search for them takes milliseconds."""
 
     def __init__(self) -> None:
         self._known: WeakValueDictionary[int, Any] = WeakValueDictionary()
@@ -26,9 +25,9 @@ class _ThreadLocals:
 
     def search(self) -> None:
         """Add the objects that exist now. Call this before ``gc.freeze``, which hides them."""
-        classes = tuple(_list_classes(threading.local))
+        found = list_instances(threading.local)
         with self._lock:
-            self._known |= {id(each): each for each in gc.get_referrers(*classes) if type(each) in classes}
+            self._known |= {id(each): each for each in found}
             self._module_count = len(sys.modules)
 
     def roll_back(self) -> bool:
@@ -51,12 +50,6 @@ def _roll_back(local: Any) -> bool:
     except Exception:  # noqa: BLE001 - each driver has its own errors, and the caller discards the thread or process
         return False
     return True
-
-
-def _list_classes(base: type[object]) -> Iterator[type]:
-    yield base
-    for subclass in base.__subclasses__():
-        yield from _list_classes(subclass)
 
 
 THREAD_LOCALS: Final = _ThreadLocals()
