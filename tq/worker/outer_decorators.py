@@ -1,4 +1,4 @@
-"""Warns about decorators that are applied above a task or step, where they cannot do their work.
+"""Rejects decorators that are applied above a task or step, where they cannot do their work.
 
 tq's decorator runs first, so it cannot see them. It only notes the function's name. When a worker starts, that name
 shows whether something else has wrapped the task or step since.
@@ -6,11 +6,11 @@ shows whether something else has wrapped the task or step since.
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Callable
 from typing import Any, Final, Literal
 
+from tq.errors import ConfigError
 from tq.worker.handlers import is_async_callable
 
 Kind = Literal["task", "step"]
@@ -25,7 +25,7 @@ def note_declaration(kind: Kind, declared: object) -> None:
         _unchecked[declared.__module__, getattr(declared, "__qualname__", "")] = kind, type(declared)
 
 
-def warn_about_outer_decorators() -> None:
+def reject_outer_decorators() -> None:
     """Check the tasks and steps that have been declared since the last call, except those inside functions."""
     declarations = _unchecked.copy()
     _unchecked.clear()
@@ -34,12 +34,9 @@ def warn_about_outer_decorators() -> None:
         for name in qualname.split("."):
             outer = getattr(outer, "__dict__", {}).get(name)
         if problem := _find_problem(kind, cls, outer):
-            logging.getLogger("tq").warning(
-                "A decorator of the %s %s.%s is above tq's decorator, where %s. Put tq's decorator on top.",
-                kind,
-                module,
-                qualname,
-                problem,
+            raise ConfigError(
+                f"a decorator of the {kind} {module}.{qualname} is above tq's decorator, where {problem}. "
+                "Put tq's decorator on top."
             )
 
 

@@ -16,7 +16,7 @@ from tests.simulation.guarantees.events import EVENTS, Site
 from tq import App
 from tq.errors import ConfigError, InvalidRequest
 from tq.testing import cluster
-from tq.worker.attempts.extra_run_warnings import BATCH_REPEATED_EVENT, OVERRUN_EVENT
+from tq.worker.attempts.extra_run_warnings import OVERRUN_EVENT
 
 ROWS = [(name, event) for event in EVENTS for name, guarantee in GUARANTEES.items() if event in guarantee.events]
 EXCLUSIONS = (
@@ -80,8 +80,6 @@ def _resume(checks: dict[Case, Iterator[None]]) -> dict[Case, AssertionError]:
 def _is_exception(name: str, event: str, case: Case, site: Site) -> bool:
     """Return whether the manual states that the guarantee does not cover this case."""
     options = case.options
-    if name == "permanent_error_is_not_retried":
-        return site.has_warned(BATCH_REPEATED_EVENT, case)
     if event == "blocked call":
         return name in EXCLUSIONS and site.has_warned(OVERRUN_EVENT, case)
     if event == "silent worker":  # A timeout can use an attempt before tq notices the loss.

@@ -474,18 +474,18 @@ def test_the_items_of_a_failed_batch_are_retried_together(app, broker, calls):
 
 
 def test_halves_wait_as_long_as_the_function_asked(app, broker, calls):
-    @app.batch_task(size=4, retry=Retry(max_attempts=1))
+    @app.batch_task(size=4, retry=TWICE)
     def ask(numbers: list[int]) -> None:
         calls.append(numbers)
-        if len(calls) == 1:
+        if len(calls) <= 2:
             raise Retry.after(60)
 
     broker.run(app, concurrency=1)
     handles = submit(ask, range(4))
-    broker.advance(59)
-    assert calls == [[0, 1, 2, 3]]
-    broker.advance(2)
-    assert (calls[1:], states(handles)) == ([[0, 1], [2, 3]], ["completed"] * 4)
+    broker.advance(119)
+    assert calls == [[0, 1, 2, 3]] * 2
+    broker.advance(4)
+    assert (calls[2:], states(handles)) == ([[0, 1], [2, 3]], ["completed"] * 4)
 
 
 def test_a_batch_holds_one_slot(app, broker, calls):

@@ -1,4 +1,4 @@
-"""Decides which default arguments a map compares, sends and records.
+"""Decides which default arguments a map compares and sends.
 
 A map sends defaults, because a worker with outdated code would use its own, which the key does not describe. However,
 no default may make a call fail or change, so one that cannot be sent safely is left to the worker, as with ``submit``.
@@ -22,8 +22,7 @@ class Defaults:
     Attributes:
         forms: The JSON form of each default that has one.
         encodable: The defaults that match their type hints, except None, which a decorator may replace.
-        sent: The defaults that are added to each task.
-        recorded: The defaults that are added to the arguments in the results file.
+        sent: The defaults that are added to each task. A credential is left to the worker.
     """
 
     def __init__(self, definition: Definition) -> None:
@@ -46,8 +45,11 @@ class Defaults:
             except Exception:  # noqa: BLE001, S112 - a default can be any object, so `==` or a codec can raise
                 continue
         is_hidden = definition.parameters.is_hidden_by_wrapper
-        self.sent = {name: value for name, value in faithful.items() if not is_hidden(name)}
-        self.recorded = {name: value for name, value in self.sent.items() if not has_credential(name, self.forms[name])}
+        self.sent = {
+            name: value
+            for name, value in faithful.items()
+            if not is_hidden(name) and not has_credential(name, self.forms[name])
+        }
 
 
 def _is_sentinel(value: Any, form: Any) -> bool:

@@ -107,7 +107,5 @@ def _build_task_to_start(client: Client, type: str, key: str, arguments: str, qu
     if queue is not None:
         completion.check_name("--queue", queue)
     task_payload = payload.read_payload(arguments, type, None)
-    if task_payload.warning:
-        print_message(task_payload.warning)
     choice = choose_queue(client, type, queue, can_reroute=True)
-    return TaskSpec(type, task_payload.data, queue=choice.queue, unique=key), choice.notice or ""
+    return TaskSpec(type, task_payload, queue=choice.queue, unique=key), choice.notice or ""

@@ -1,7 +1,7 @@
-"""Reads a payload from an argument, a file or standard input, and warns if its task is likely to reject it.
+"""Reads a payload from an argument, a file or standard input, and rejects one that cannot be what the user meant.
 
-Handlers can accept any bytes, so a payload is never rejected for its content. Tasks defined with ``@app.task`` expect a
-JSON object of arguments, and are recognized by the dot in their name (``module.function``).
+Handlers can accept any bytes. Tasks defined with ``@app.task`` expect a JSON object of arguments, and are recognized by
+the dot in their name (``module.function``).
 """
 
 from __future__ import annotations
@@ -11,8 +11,6 @@ import os
 import sys
 from contextlib import nullcontext
 from pathlib import Path
-
-import attrs
 
 from tq import limits
 from tq.cli.base import EXIT_USAGE, fail
@@ -27,43 +25,38 @@ BYTE_ORDER_MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
 """The byte-order marks of UTF-8 (which Windows programs write) and UTF-16."""
 
 
-@attrs.frozen
-class Payload:
-    """The bytes to send, and a warning if the task is likely to reject them."""
-
-    data: bytes
-    warning: str = ""
-
-
-def read_payload(text: str, type: str, content_type: str | None) -> Payload:
-    """Read a task payload given as ``TEXT``, ``@FILE`` or ``-`` (standard input).
-
-    A likely mistake, such as invalid JSON, only adds a warning. A Python task expects a JSON object of arguments.
-    """
+def read_payload(text: str, type: str, content_type: str | None, *, checks_json: bool = True) -> bytes:
+    """Read a task payload given as ``TEXT``, ``@FILE`` or ``-`` (standard input). Exits if it is invalid."""
     data = _read_bytes(text)
-    if text.startswith("@") and not data:
-        return Payload(data, f"{text[1:]} is empty, so the task has an empty payload")
-    # The user declared another format, so the payload is not checked as JSON.
-    if content_type is not None and content_type.partition(";")[0].strip().lower() != JSON:
-        return Payload(data)
-    data = _strip_bom(data)
-    problem = _describe_json_error(data)
-    if not problem:
-        is_object = data.lstrip().startswith(b"{") or not data
-        if is_object or not _is_python_task(type):
-            return Payload(data)
+    is_json = content_type is None or content_type.partition(";")[0].strip().lower() == JSON
+    data = _strip_bom(data) if is_json else data
+    if (text.startswith("@") or text == "-") and not (data.strip() if is_json else data):
+        source = "standard input" if text == "-" else text[1:]
+        fail(f"{source} is empty. To submit a task without arguments, omit the payload", EXIT_USAGE)
+    if is_json and checks_json and (problem := _find_problem(text, data, type, is_declared=content_type is not None)):
+        fail(problem, EXIT_USAGE)
+    return data
+
+
+def _find_problem(text: str, data: bytes, type: str, *, is_declared: bool) -> str | None:
+    if not (problem := _describe_json_error(data)):
+        if data.lstrip().startswith(b"{") or not data or not _is_python_task(type):
+            return None
         problem = "is valid JSON, but not an object of arguments"
-    # The user probably meant the file's contents and forgot the "@".
-    if text[:1] not in ("@", "-") and os.path.isfile(text):
-        return Payload(
-            data,
-            f"the payload is the literal string {text!r}. To send the contents of that file, use --payload @{text}",
-        )
-    # Other task types may accept plain text, so warn only if the data is declared as JSON or starts like JSON.
-    if content_type is None and not _is_python_task(type) and data.lstrip()[:1] not in (b"{", b"["):
-        return Payload(data)
+    # Other task types may accept plain text, unless the data is declared as JSON or starts like JSON.
+    is_file = text[:1] not in ("@", "-") and os.path.isfile(text)
+    if not is_declared and not _is_python_task(type) and data.lstrip()[:1] not in (b"{", b"["):
+        if is_file:  # The handler may expect a file's name.
+            print_message(f"the payload is the literal string {text!r}. To send that file, use --payload @{text}")
+        return None
+    if is_file:
+        return f"the payload is the literal string {text!r}. To send the contents of that file, use --payload @{text}"
+    if len(data.strip().splitlines()) > 1 and not any(
+        map(_describe_json_error, filter(bytes.strip, data.splitlines()))
+    ):
+        return "the payload has several JSON values, but this command submits one task. Run it once for each line"
     example = """ such as '{"name": "value"}'""" if _is_python_task(type) else ""
-    return Payload(data, f"the payload {problem}, so {type} may reject it. Pass JSON{example}, or set --content-type")
+    return f"the payload {problem}. Pass JSON{example}, or use `tq submit --content-type`"
 
 
 def read_json(text: str) -> bytes:

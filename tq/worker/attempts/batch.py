@@ -13,7 +13,7 @@ from tq.model.enums import FAIL
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.charges import AttemptCharges
-from tq.worker.attempts.outcomes import ITEMIZED
+from tq.worker.attempts.outcomes import FATAL_REASON, ITEMIZED
 from tq.worker.context import AttemptContext
 
 
@@ -107,5 +107,10 @@ def split_outcome(attempt: RunningAttempt, outcome: AttemptOutcome) -> list[tupl
     if outcome.kind == ITEMIZED:
         return [(item, AttemptOutcome(*own)) for item, own in zip(items, outcome.body, strict=True)]
     if outcome.kind == FAIL and len(items) > 1:
-        outcome = AttemptOutcome(FAIL, FailureBody.decode(outcome.body)._replace(is_shared=True).encode())
+        failure = FailureBody.decode(outcome.body)
+        reason = failure.facts.no_retry_reason if failure.is_permanent and failure.facts is not None else ""
+        # Halving calls the function again, which only `Fatal` or a policy that retries this error may cause.
+        has_given_up = failure.is_permanent and attempt.handler.give_up_on is not None
+        if reason == FATAL_REASON or not (has_given_up or attempt.context.max_attempts == 1):
+            outcome = AttemptOutcome(FAIL, failure._replace(is_shared=True).encode())
     return [(item, outcome) for item in items]

@@ -1,4 +1,4 @@
-"""Warns when a handler runs concurrently or repeatedly, although its task's options suggest that it cannot."""
+"""Warns when a handler runs concurrently, although its task's options suggest that it cannot."""
 
 from __future__ import annotations
 
@@ -10,24 +10,17 @@ from tq.model.manifest import Manifest
 from tq.model.named_limits import LimitKind
 from tq.model.task_spec import UNIQUE_RUNNING
 from tq.protocol import messages as m
-from tq.protocol.outcomes import FailureBody
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.charges import charges_of
-from tq.worker.attempts.outcomes import FATAL_REASON
 from tq.worker.attempts.type_warnings import TypeWarnings
 
 QUEUE_CHECKS_MAX: Final = 1_000
 OVERRUN_MS: Final = 1_000  # A handler that can be interrupted normally stops within this time.
 OVERRUN_EVENT: Final = "handler is still running after its timeout or deadline, so the next task can overlap it"
-BATCH_REPEATED_EVENT: Final = "batch raised an error, and its items will run again in smaller batches"
 EXTRA_RUN_HINTS: Final = {
     OVERRUN_EVENT: (
         "keys, concurrency limits and schedules do not wait for such a handler. "
         "Give each blocking call a timeout that is shorter than the task's"
-    ),
-    BATCH_REPEATED_EVENT: (
-        "tq splits a failed batch to find the bad item, even with `give_up_on` or a single attempt. "
-        "Return the exception as that item's result instead of raising it"
     ),
 }
 _EXCLUSIVE_OPTIONS: Final = ("order_key", "concurrency_key")
@@ -82,11 +75,3 @@ class ExtraRunWarnings:
         for (type_, queue), id in unchecked.items():
             if queue in limited:
                 self._warn(OVERRUN_EVENT, type_, id, despite=[f"queue {queue}"])
-
-    def check_failure(self, attempt: RunningAttempt, failure: FailureBody) -> None:
-        """Report an item that runs again only because its whole batch has failed."""
-        # `Fatal` alone gets no warning, because it is how a handler asks for a split when it cannot find the bad item.
-        reason = failure.facts.no_retry_reason if failure.is_permanent and failure.facts is not None else ""
-        has_given_up = attempt.handler.give_up_on is not None and reason not in ("", FATAL_REASON)
-        if failure.is_shared and (has_given_up or attempt.context.max_attempts == 1):
-            self._warn(BATCH_REPEATED_EVENT, attempt.context.type, attempt.id)

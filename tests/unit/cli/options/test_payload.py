@@ -1,4 +1,4 @@
-"""Tests for reading payloads, and for warnings about payloads that a task may reject."""
+"""Tests for reading payloads, and for rejecting those that cannot be what the user meant."""
 
 from __future__ import annotations
 
@@ -18,15 +18,14 @@ OBJECT = '{"name": "grün"}'
 def test_json_with_a_byte_order_mark_is_converted(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "payload.json"
     file.write_bytes(OBJECT.replace(" ", "\r\n").encode(encoding))
-    sent = read_payload(f"@{file}", PYTHON, None)
-    assert (sent.data.decode(), sent.warning) == (OBJECT.replace(" ", "\r\n"), "")
+    assert read_payload(f"@{file}", PYTHON, None).decode() == OBJECT.replace(" ", "\r\n")
 
 
 @pytest.mark.parametrize("data", [b"\xef\xbb\xbfa;b\r\n", b"\xff\xfe\x00\x01", b"\xff\xd8\xff"])
 def test_other_files_are_sent_unchanged(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "payload").write_bytes(data)
-    assert read_payload(f"@{tmp_path}/payload", "resize", None).data == data
-    assert read_payload(f"@{tmp_path}/payload", PYTHON, "text/csv").data == data
+    assert read_payload(f"@{tmp_path}/payload", "resize", None) == data
+    assert read_payload(f"@{tmp_path}/payload", PYTHON, "text/csv") == data
 
 
 @pytest.mark.parametrize(
@@ -38,6 +37,8 @@ def test_other_files_are_sent_unchanged(tmp_path: Path, data: bytes) -> None:
         ("[1]", PYTHON, None, "not an object"),
         ("{", "echo", "application/json", "is not valid JSON"),
         ('{"n": NaN}', PYTHON, None, "cannot be parsed"),
+        (f"{OBJECT}\n\n{OBJECT}\n", PYTHON, None, "one task"),
+        ("{“name”: “x”}", PYTHON, None, "typographic quote"),
         ("{name: x}", PYTHON, "text/plain", ""),
         ("hello", "echo", None, ""),
         ("", PYTHON, None, ""),
@@ -45,21 +46,21 @@ def test_other_files_are_sent_unchanged(tmp_path: Path, data: bytes) -> None:
         pytest.param("[" * 100_000, "echo", None, "cannot be parsed", id="deeply nested"),
     ],
 )
-def test_unsuitable_payload_warns(text: str, type: str, content_type: str | None, expected: str) -> None:
-    sent = read_payload(text, type, content_type)
-    assert sent.data == text.encode()
-    assert expected in sent.warning
-    assert bool(expected) == bool(sent.warning)
+def test_unsuitable_payload_is_rejected(text: str, type: str, content_type: str | None, expected: str) -> None:
+    client = FakeClient()
+    result = run(client, "submit", "-t", type, "-p", text, *(["--content-type", content_type] if content_type else []))
+    assert (result.exit_code, bool(client.requests)) == ((2, False) if expected else (0, True))
+    assert expected in result.stderr
 
 
-def test_empty_file_warns(tmp_path: Path) -> None:
-    (tmp_path / "empty.json").touch()
-    assert read_payload(f"@{tmp_path}/empty.json", "echo", None).warning.startswith(f"{tmp_path}/empty.json is empty")
-
-
-def test_non_utf8_file_warns(tmp_path: Path) -> None:
-    (tmp_path / "payload.json").write_bytes(OBJECT.encode("cp1252"))
-    assert "not valid UTF-8" in read_payload(f"@{tmp_path}/payload.json", PYTHON, None).warning
+@pytest.mark.parametrize("data", [b"", b"\r\n", b"\xef\xbb\xbf", OBJECT.encode("cp1252")])
+def test_empty_or_undecodable_file_is_rejected(tmp_path: Path, data: bytes) -> None:
+    (tmp_path / "payload.json").write_bytes(data)
+    client = FakeClient()
+    assert (run(client, "submit", "-t", PYTHON, "-p", f"@{tmp_path}/payload.json").exit_code, client.requests) == (
+        2,
+        [],
+    )
 
 
 def test_file_name_without_an_at_sign_warns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -88,9 +89,3 @@ def test_invalid_utf8_is_allowed_only_in_payloads() -> None:
         assert result.exit_code == 2
         assert r"'caf\xe9' is not valid UTF-8" in result.stderr
     assert client.requests == []
-
-
-def test_typographic_quotes_are_identified() -> None:
-    """They look like ordinary quotes on the command line."""
-    payload = read_payload("{“name”: “x”}", "shop.mail", None)
-    assert "typographic quote" in payload.warning

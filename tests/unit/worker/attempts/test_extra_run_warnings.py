@@ -7,9 +7,9 @@ from contextlib import suppress
 
 import pytest
 
-from tq import App, Fatal, Retry, Unique, step
+from tq import App, Retry, Unique, step
 from tq.testing import memory_broker
-from tq.worker.attempts.extra_run_warnings import BATCH_REPEATED_EVENT, OVERRUN_EVENT
+from tq.worker.attempts.extra_run_warnings import OVERRUN_EVENT
 
 ONCE = Retry(max_attempts=1)
 
@@ -92,29 +92,3 @@ def test_handler_that_stops_in_time_is_not_reported():
         await asyncio.sleep(100)
 
     assert not run_twice(app, write.options(order_key="page").submit, OVERRUN_EVENT)
-
-
-@pytest.mark.parametrize(
-    ("options", "error", "items", "is_raised", "count"),
-    [
-        ({"retry": ONCE}, KeyError, 4, True, 1),
-        ({"give_up_on": KeyError}, KeyError, 4, True, 1),
-        ({"retry_on": OSError}, KeyError, 4, True, 1),
-        ({}, Fatal, 4, True, 0),
-        ({"give_up_on": KeyError}, Fatal, 4, True, 0),
-        ({"give_up_on": KeyError}, type("Rejected", (Fatal,), {}), 4, True, 0),
-        ({"retry": Retry(max_attempts=2)}, KeyError, 4, True, 0),
-        ({"retry": ONCE}, KeyError, 1, True, 0),
-        ({"retry": ONCE}, KeyError, 4, False, 0),
-    ],
-)
-def test_repeated_batch_is_reported_if_its_policy_forbids_a_retry(options, error, items, is_raised, count):
-    app = App()
-
-    @app.batch_task(name="send", size=4, **options)
-    def send(numbers: list[int]) -> list[Exception | None]:
-        if is_raised:
-            raise error("invalid address")
-        return [error("invalid address") for _ in numbers]
-
-    assert len(run_twice(app, lambda: send.submit_many([(1,)] * items), BATCH_REPEATED_EVENT)) == count
