@@ -54,9 +54,9 @@ def test_renamed_compensations_and_changed_failed_steps_are_reported(sandbox: Sa
         sale = client.submit("sell", b"{}", content_type="application/json", retry=Retry(backoff_base=3600, cap=3600))
         eventually("the charge has failed", lambda: client.get(sale.id).error is not None, worker)
 
-    noted = tq("replay", "hosting", "--export", "saved", brokers=broker.address, cwd=folder, CENTS="600")
-    assert noted.returncode == 0, noted
-    assert f"{sale.id} sell note: " in noted.stdout
+    changed = tq("replay", "hosting", "--export", "saved", brokers=broker.address, cwd=folder, CENTS="600")
+    assert changed.returncode == 1, changed
+    assert f"{sale.id} sell diverges" in changed.stdout
     saved = json.loads((folder / "saved" / f"{ids[0]}.json").read_text())
     assert [(type_, payload) for type_, *_, payload in saved["undos"]] == [("delete", None)]
 
