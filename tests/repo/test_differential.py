@@ -12,10 +12,10 @@ def test_runs_of_the_same_code_do_not_differ():
         assert classify(program, play(program), play(program)) == set()
 
 
-def test_interrupted_attempt_and_its_successor_each_start_a_part():
+def test_interrupted_attempt_starts_no_part():
     root = Part(ROOT, body=chain_of(Part("a")), way="returns")
     program = Program(chain_of(root), (), Interruption(has_next_attempt=True, changes_calls=True))
-    assert [event.kind for event in play(program)].count("part starts") == 2
+    assert [event.kind for event in play(program)].count("part starts") == 1
 
 
 def test_changed_rule_is_attributed_to_its_action(monkeypatch):

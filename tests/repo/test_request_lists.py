@@ -53,7 +53,7 @@ RULES = {
         {
             "They concern the connection.": "Hello Ping GiveUp Unsubscribe WhoAmI LogIn",
             "They are listings.": "Stats Failures History ClusterStatus Audit Declarations ListDurable Hooks Backup",
-            "Its handler catches up.": "Subscribe",
+            "Their handlers catch up.": "Subscribe GetPlan",
             "It has no miss.": "GetCancellation",
         },
     ),
@@ -81,7 +81,7 @@ RULES = {
     "find_started_tasks: `inline` skips the delays that a request sets": (
         where(lambda request: request.CREATES_WORK),
         matched_by(find_started_tasks),
-        {"They name no task.": "BeginJob ChangeLimit OfferLimit", "They set no delay.": "Settle Resolve"},
+        {"They name no task.": "BeginJob ChangeLimit OfferLimit", "They set no delay.": "Settle Resolve GetPlan"},
     ),
     "READ_POLLS: a client can move a long poll to another node": (
         with_field("wait_ms"),

@@ -52,6 +52,8 @@ REMOVED = {
         "tq.worker.handlers.Handlers": "mark_durable",
     }.items()
 } | {
+    "tq.AsyncClient.retry_workflow()": {"by"},
+    "tq.Client.retry_workflow()": {"by"},
     "tq certs ca": _FOLDER,
     "tq certs issue": _FOLDER,
     "tq replay": {"--patience", "--patience defaults to '2s'", "--patience takes a value"},
