@@ -11,6 +11,8 @@ import pytest
 from tq import App, Retry, TaskFailed
 from tq.testing import memory_broker
 
+DAY_S = 24 * 3600
+
 
 def old() -> App:
     app = App()
@@ -61,8 +63,8 @@ def test_task_fails_if_no_matching_worker_appears() -> None:
         broker.worker(old())
         handle = own_app.tasks["send"].submit("a", "hi")
         with pytest.raises(TaskFailed, match="has no argument 'text'"):
-            handle.result(timeout=600)
-        assert 300 <= (broker.now.timestamp() - (handle.status().created_at or 0)) < 450
+            handle.result(timeout=2 * DAY_S)
+        assert DAY_S <= (broker.now.timestamp() - (handle.status().created_at or 0)) < 1.1 * DAY_S
 
 
 def test_unreadable_payload_fails_immediately() -> None:

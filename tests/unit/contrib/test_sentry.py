@@ -240,7 +240,7 @@ def test_invalid_arguments_are_reported_when_the_task_dies(init: Init) -> None:
     with memory_broker() as broker, older.use(broker.new_client()):
         broker.worker(app)
         with pytest.raises(TaskFailed):
-            old_greet.submit(7).result(timeout=3600)
+            old_greet.submit(7).result(timeout=2 * 24 * 3600)
     assert summary(events) == [("tq.app.definition.BadArguments", 1)]
 
 

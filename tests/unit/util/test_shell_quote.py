@@ -56,6 +56,7 @@ SAFE_EXPRESSIONS = {
     "members[0][0]",
     "facts['skipped_by'][0]",
     "heir",
+    "id.hex()",
     "question",
     "seed",
     "runs",

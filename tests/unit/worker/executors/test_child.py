@@ -192,10 +192,13 @@ def test_handler_waiting_for_a_checkpoint_can_be_stopped(wire: Wire) -> None:
 def test_step_reply_for_an_earlier_attempt_is_ignored(wire: Wire) -> None:
     wire.receive()
     wire.job("pays", b"700")
-    kind, fence, number, _rows = wire.receive()
-    assert (kind, fence, number) == (pipe_protocol.APPEND_STEPS, 5, 0)
-    wire.send(pipe_protocol.APPEND_STEPS, 4, 0, 0, [], to_wire(StaleFence("gone")))
-    wire.send(pipe_protocol.APPEND_STEPS, 5, 0, 1, [0], None)
+    count = 0
+    for _record in ("start", "result"):
+        kind, fence, number, rows = wire.receive()
+        assert (kind, fence, number) == (pipe_protocol.APPEND_STEPS, 5, count)
+        count += len(rows)
+        wire.send(pipe_protocol.APPEND_STEPS, 4, number, 0, [], to_wire(StaleFence("gone")))
+        wire.send(pipe_protocol.APPEND_STEPS, 5, number, count, [0] * len(rows), None)
     assert wire.receive()[:3] == [pipe_protocol.OUTCOME, 5, COMPLETE]
 
 
