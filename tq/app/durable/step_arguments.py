@@ -14,8 +14,9 @@ import enum
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import tzinfo
-from inspect import unwrap
+from inspect import getattr_static, unwrap
 from itertools import islice
 from types import CodeType
 from typing import TYPE_CHECKING, Any, Final
@@ -84,8 +85,10 @@ class StepArguments:
     def find_changed(self) -> str | None:
         """Return the name of an argument that the latest try has changed, if the history enforces that."""
         for slot, value in self._latest.items() if self._is_strict else ():
-            if not _is_same(self._originals[slot], value):
-                return slot if isinstance(slot, str) else self._names[slot] if slot < len(self._names) else "*args"
+            with suppress(RuntimeError, KeyError):  # A try that has timed out may still be changing the value.
+                if _is_same(self._originals[slot], value):
+                    continue
+            return slot if isinstance(slot, str) else self._names[slot] if slot < len(self._names) else "*args"
         return None
 
 
@@ -168,15 +171,34 @@ def _is_same(original: Any, value: Any) -> bool:
     if cls not in _MAPPINGS:
         if (fields := _read_fields(original)) is None:
             return (original == value) is True
+        if _has_new_attribute(original, value, fields):
+            return False
         original, value = fields, _read_fields(value)
     return bool(original.keys() == value.keys()) and all(_is_same(item, value[key]) for key, item in original.items())
+
+
+def _has_new_attribute(original: Any, value: Any, fields: Mapping[str, Any]) -> bool:
+    """Return whether an attribute that is not a field was assigned on the copy, other than to fill a cache."""
+    before = _read_attributes(original)
+    for name, item in _read_attributes(value).items():
+        is_lazy = name.startswith("_") and before.get(name) is None
+        is_cached_property = hasattr(getattr_static(type(value), name, None), "__get__")
+        if name in fields or is_lazy or is_cached_property:
+            continue
+        if name not in before or not _is_same(before[name], item):
+            return True
+    return False
+
+
+def _read_attributes(value: Any) -> dict[str, Any]:
+    return {**getattr(value, "__dict__", {}), **(getattr(value, "__pydantic_private__", None) or {})}
 
 
 # ---- The record of a change --------------------------------------------------------------------------
 
 
 def describe_change(argument: str, function: Callable[..., Any]) -> list[str]:
-    """Return the field ``changed_argument`` for the result of a step that has changed this argument."""
+    """Return the field ``changed_argument`` for the outcome of a step that has changed this argument."""
     code = _code_of(function)
     return [argument, sys.implementation.cache_tag or "", "" if code is None else hash_code(code)]
 
@@ -194,7 +216,7 @@ def pause_if_unfixed(
     site = "" if code is None else f" at {CallSite(str(function.__module__), code.co_filename, code.co_firstlineno)}"
     problem = (
         f"step `{name}`{site} has changed its argument `{argument}`, which a replay cannot repeat. Copy the argument "
-        "in the step, and return the new value. This task then continues with the stored result and the unchanged "
+        "in the step, and return the new value. This task then continues with the stored outcome and the unchanged "
         "argument"
     )
     pause_at_changed_value(step_log, digest(b"changed argument\0", key), name, problem)

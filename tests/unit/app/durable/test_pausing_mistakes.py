@@ -4,9 +4,11 @@ import asyncio
 import gc
 from collections import defaultdict, deque
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass, field, make_dataclass
 from datetime import datetime
+from functools import cached_property
 from threading import Lock
 from typing import Any, NamedTuple
 
@@ -197,6 +199,12 @@ class FrozenCart:
 
 class Model(pydantic.BaseModel, extra="allow"):
     items: list[int] = []
+    _status: str = "new"
+    _client: Any = None
+
+    @cached_property
+    def size(self) -> int:
+        return len(self.items)
 
 
 class Pair(NamedTuple):
@@ -212,6 +220,8 @@ CHANGES = {
     "deque": (lambda: deque([[1]]), deque.pop),
     "defaultdict": (lambda: defaultdict(int), lambda value: value["a"]),
     "field": (Cart, lambda value: setattr(value, "total", 1)),
+    "attribute": (Cart, lambda value: setattr(value, "receipt", "a")),
+    "private": (Model, lambda value: setattr(value, "_status", "paid")),
     "extra": (Model, lambda value: setattr(value, "note", "a")),
     **{
         cls.__name__: (lambda cls=cls: cls(items=[]), lambda value: value.items.append(1))
@@ -239,6 +249,44 @@ def test_changed_argument_pauses_until_it_is_accepted(kind, is_changed):
         if is_changed:
             assert (divergence.cause, shop.effects) == (Cause.CHANGED_VALUE, ["charge"])
             broker.client.resolve(shop.handle.id, "skip")
+        shop.handle.result(timeout=10)
+    assert (len(calls), shop.effects) == (1, ["charge", "next"])
+
+
+def test_step_may_fill_the_caches_of_an_argument():
+    @step(name="read")
+    async def read(model: Model) -> int:
+        model._client = object()
+        return model.size
+
+    async def job() -> int:
+        return await read(Model(items=[1]))
+
+    assert Deployment().completes(job) == 1
+
+
+@pytest.mark.parametrize("ending", ["error", "last try", "cancellation"])
+@pytest.mark.parametrize("runtime", ["asyncio", "trio"])
+def test_step_that_changes_an_argument_and_fails_pauses(ending, runtime):
+    calls = []
+
+    @step(name="book", retry=Retry(max_attempts=1) if ending == "last try" else None)
+    async def book(booked: list[str]) -> None:
+        calls.append(booked.append("hotel"))
+        await anyio.sleep(5 if ending == "cancellation" else 0)
+        raise ConnectionError
+
+    async def body(shop):
+        with suppress(ConnectionError), anyio.move_on_after(1):
+            await book([])
+        await shop.do("next")
+
+    shop = Shop(body, runtime=runtime)
+    with memory_broker() as broker:
+        divergence = shop.run(broker, 100).divergence
+        assert (divergence.cause, shop.effects) == (Cause.CHANGED_VALUE, ["charge"])
+        assert divergence.tries > 1
+        broker.client.resolve(shop.handle.id, "skip")
         shop.handle.result(timeout=10)
     assert (len(calls), shop.effects) == (1, ["charge", "next"])
 
