@@ -7,6 +7,7 @@ import sys
 from django.apps import AppConfig
 from django.core import checks
 from django.core.signals import request_started
+from django.db.models.signals import post_migrate, pre_migrate
 
 from tq.app.django.shared_connections import note_request_start
 from tq.client.operations.outbox_search import OUTBOX_SEARCHES
@@ -23,6 +24,7 @@ class TqConfig(AppConfig):  # type: ignore[misc]
         """
         from tq.contrib.django.celery_outbox import patch_celery
         from tq.contrib.django.checks import check_outbox_table, check_tenant_outboxes
+        from tq.contrib.django.default_outbox import note_migration
         from tq.contrib.django.outbox import install_outbox
         from tq.contrib.django.outbox_search import find_in_outbox
 
@@ -30,6 +32,8 @@ class TqConfig(AppConfig):  # type: ignore[misc]
         if find_in_outbox not in OUTBOX_SEARCHES:
             OUTBOX_SEARCHES.append(find_in_outbox)
         patch_celery()
+        pre_migrate.connect(note_migration, sender=self)
+        post_migrate.connect(note_migration, sender=self)
         checks.register(check_outbox_table)
         checks.register(check_tenant_outboxes)
         if "django_tenants" in sys.modules:

@@ -10,12 +10,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Iterator
 from functools import partial
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import attrs
 from django.apps import apps
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, Error, connections
+from django.db.models.signals import pre_migrate
 
 from tq.app.interfaces import AppInterface
 from tq.client.operations.outbox import OutboxEntry, read_row
@@ -38,6 +39,7 @@ _INSERTED_ROWS_MAX: Final = 100
 
 log: Final = get_submission_logger("tq.outbox")
 _UNAVAILABLE_UNTIL_MS: Final[WeakKeyDictionary[AppInterface, int]] = WeakKeyDictionary()
+_MIGRATING: Final[WeakSet[Any]] = WeakSet()  # The connections on which `migrate` is running.
 
 
 def has_default_outbox() -> bool:
@@ -59,7 +61,17 @@ def find_default_outbox(app: AppInterface) -> DefaultOutbox | None:
     """Return the outbox for the tasks of a backend's ``app``, if the caller is in a transaction that should use it."""
     if not getattr(app, "has_backend", False) or (handle := find_atomic_block()) is None:
         return None  # Only a backend's workers relay.
-    return DefaultOutbox(app, handle) if has_default_outbox() and not app.has_client_override else None
+    if not has_default_outbox() or app.has_client_override:
+        return None
+    # In a new database, a project's data migration can run before the migration that creates the table.
+    if handle.connection in _MIGRATING and "tq_outbox" not in handle.connection.introspection.table_names():
+        return None
+    return DefaultOutbox(app, handle)
+
+
+def note_migration(signal: Any, using: str, **_: Any) -> None:
+    """Receive ``pre_migrate`` and ``post_migrate``."""
+    (_MIGRATING.add if signal is pre_migrate else _MIGRATING.discard)(connections[using])
 
 
 @attrs.frozen

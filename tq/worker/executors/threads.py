@@ -36,7 +36,7 @@ from tq.worker.attempts.completions import CompletionQueue, Wake
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.executors.interrupt import cancel_interrupt, interrupt, release_leaked_locks
 from tq.worker.executors.invoke import invoke
-from tq.worker.process_state.thread_locals import RAISED_KINDS, THREAD_LOCALS
+from tq.worker.process_state.thread_locals import RAISED_KINDS, THREAD_LOCALS, close_django_connections
 
 THREAD: Final = "thread"
 
@@ -140,6 +140,7 @@ class HandlerThread(threading.Thread):
             if self._is_interrupted or outcome.kind in RAISED_KINDS:  # The thread's sessions end with it.
                 self.is_retired = True
                 self._on_finished(attempt, outcome)
+                close_django_connections()
                 return
             successor = self._take_successor(attempt)
             if successor is not None and successor.handler.executor == THREAD:

@@ -7,17 +7,21 @@ import pytest
 from django.conf import settings
 from django.core.management import call_command
 from django.core.management.base import SystemCheckError
-from django.db import OperationalError, connection, transaction
+from django.db import OperationalError, connection, connections, transaction
+from django.db.models.signals import pre_migrate
 from django.test.utils import override_settings
 
 from tests.unit.contrib.django_site import FILES, TASKS
+from tests.unit.worker.jobs import create_attempt
 from tq import Debounce, InvalidState, NotFound, Unique, group
 from tq.contrib.django import app, default_outbox, on_commit
 from tq.contrib.django.framework import framework, signals
 from tq.contrib.django.models import OutboxRow
 from tq.contrib.django.outbox_relay import DjangoDatabase
-from tq.contrib.outbox.worker_relay import WorkerRelay
+from tq.contrib.outbox.worker_relay import WorkerRelay, open_worker_relay
 from tq.testing import cluster
+from tq.worker.executors.threads import HandlerThread
+from tq.worker.handlers import Handlers
 
 
 @framework.task()
@@ -208,3 +212,47 @@ def test_cancellation_reaches_a_task_that_is_relayed_during_the_search(broker, m
     handle = commit_during_an_outage(broker, note.submit)
     monkeypatch.setattr("tq.contrib.django.outbox_search._list_targets", lambda _: relay() or ())
     assert handle.cancel() == "cancelled"
+
+
+@pytest.mark.parametrize("has_table", [False, True])
+def test_data_migration_can_submit_before_the_table_exists(broker, has_table):
+    @transaction.atomic
+    def backfill(sender, **_):
+        if sender.label == OutboxRow._meta.app_label:
+            greet.enqueue(1)
+            assert not has_table or OutboxRow.objects.exists()
+
+    if not has_table:
+        call_command("migrate", OutboxRow._meta.app_label, "zero", verbosity=0)
+    pre_migrate.connect(backfill)
+    try:
+        call_command("migrate", verbosity=0)
+    finally:
+        pre_migrate.disconnect(backfill)
+    assert count_tasks(broker) == 1
+
+
+@pytest.mark.parametrize(("option", "rows_left"), [(None, 0), ("", None)], ids=["default", "--outbox"])
+def test_burst_needs_the_table_only_if_the_relay_is_requested(database, option, rows_left):
+    with cluster(1):
+        sender = open_worker_relay(option, framework.default_task_backend.app, {"brokers": None})
+        check = sender.check_emptied()
+        sender._tick(needs_tables=False)
+        sender.close()
+    assert check.rows_left == rows_left
+
+
+def test_thread_that_ends_after_a_failure_closes_its_connection(database):
+    used, handlers = [], Handlers()
+
+    def fail(payload, context):
+        used.append(connections["default"])
+        connection.ensure_connection()
+        raise KeyError
+
+    handlers.register("t", fail)
+    thread = HandlerThread("handler", lambda *_: None, lambda _: None)
+    thread.inbox.put(create_attempt(handlers, "t", b"", 1))
+    thread.start()
+    thread.join()
+    assert used[0].connection is None
