@@ -82,6 +82,8 @@ def test_invalid_payload_is_described_with_worker_dependencies_only() -> None:
 import sys
 sys.modules.update(tomli=None)
 from tq.cli.options.payload import read_payload
-assert "typographic quote" in read_payload("{\\u201ca", "shop.order", None).warning
+read_payload("{\\u201ca", "shop.order", None)
 """
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False, timeout=60)
+    assert "typographic quote" in done.stderr
+    assert "ModuleNotFoundError" not in done.stderr
