@@ -16,15 +16,16 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import tzinfo
-from inspect import getattr_static, unwrap
+from inspect import GEN_CREATED, getattr_static, getgeneratorstate, unwrap
 from itertools import islice
-from types import CodeType
+from types import CodeType, GeneratorType
 from typing import TYPE_CHECKING, Any, Final
 
 from tq.app.durable.step_keys import digest
 from tq.app.serialization.pydantic_models import is_model
 from tq.app.serialization.roundtrip import field_names
 from tq.runtime.code_hash import hash_code
+from tq.verdicts import Fatal
 from tq.worker.durable.call_sites import CallSite
 from tq.worker.durable.unreadable import pause_at_changed_value
 
@@ -75,6 +76,11 @@ class StepArguments:
     def call(self, function: Callable[..., Any]) -> Any:
         """Make one try."""
         is_first_try, self._has_tried = not self._has_tried, True
+        if not is_first_try and any(map(_is_consumed, (*self._args, *self._kwargs.values()))):
+            raise Fatal(
+                "cannot try the step again, because the failed try has consumed a generator among its arguments. "
+                "Pass a list, or create the generator inside the step."
+            )
         if is_first_try and not self._is_strict:
             return function(*self._args, **self._kwargs)
         copies = dict(self._shared)
@@ -90,6 +96,10 @@ class StepArguments:
                     continue
             return slot if isinstance(slot, str) else self._names[slot] if slot < len(self._names) else "*args"
         return None
+
+
+def _is_consumed(value: object) -> bool:
+    return type(value) is GeneratorType and getgeneratorstate(value) != GEN_CREATED
 
 
 def _resource_parts(resource: object) -> Iterator[object]:

@@ -19,6 +19,7 @@ class _Created(NamedTuple):
     code: CodeType
     offset: int
     site: CallSite
+    follows: object  # The previous coroutine's token, if that had not started when this one was created.
 
 
 class UnstartedSteps:
@@ -27,11 +28,14 @@ class UnstartedSteps:
     def __init__(self) -> None:
         self.is_concurrent = False  # Whether another coroutine than the function's own has started an operation.
         self._created: dict[object, _Created] = {}
+        self._latest: object = None
         self._used_sites: set[tuple[CodeType, int]] = set()
 
     def add(self, token: object, coroutine: Coroutine[Any, Any, Any], name: str, caller: FrameType) -> None:
         site = CallSite(module_of(caller), caller.f_code.co_filename, caller.f_lineno)
-        self._created[token] = _Created(coroutine, name, *call_location(caller), site)
+        follows = self._latest if self._latest in self._created else None
+        self._created[token] = _Created(coroutine, name, *call_location(caller), site, follows)
+        self._latest = token
 
     def note_start(self, token: object) -> None:
         if (created := self._created.pop(token, None)) is not None:
@@ -39,10 +43,14 @@ class UnstartedSteps:
 
     def find_forgotten(self) -> _Created | None:
         """Return the first step that the function, which has returned, has evidently forgotten to await."""
+        is_prepared: dict[object, bool] = {None: False}  # Whether a coroutine was created along with one that has run.
+        for token, created in list(self._created.items()):
+            is_prepared[token] = is_prepared.get(created.follows, True)
         unstarted = [
             created
-            for created in list(self._created.values())
+            for token, created in list(self._created.items())
             if inspect.getcoroutinestate(created.coroutine) == inspect.CORO_CREATED
+            and not (is_prepared.get(token) and self._may_be_alternative(created))
         ]
         if not unstarted:
             return None
@@ -58,6 +66,10 @@ class UnstartedSteps:
             if created.coroutine not in tasks:
                 created.coroutine.close()  # Python need not warn about it too.
         return next(iter(forgotten), None)
+
+    def _may_be_alternative(self, created: _Created) -> bool:
+        """Return whether the code may have stopped early in a list of calls, or cancelled the call's branch."""
+        return self.is_concurrent or not is_result_kept(created.code, created.offset)
 
     def _is_forgotten(self, created: _Created) -> bool:
         if (created.code, created.offset) in self._used_sites:  # The code has stopped early in a list of calls.

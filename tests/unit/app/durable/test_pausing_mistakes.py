@@ -9,6 +9,7 @@ from contextvars import copy_context
 from dataclasses import dataclass, field, make_dataclass
 from datetime import datetime
 from functools import cached_property
+from itertools import islice
 from threading import Lock
 from typing import Any, NamedTuple
 
@@ -142,12 +143,39 @@ async def cancelled_step(shop):
     asyncio.create_task(shop.do("a")).cancel()
 
 
+async def early_end_of_literal(shop):
+    for call in [shop.do("a"), shop.do("b"), shop.do("c")]:
+        await call
+        break
+
+
+async def steps_behind_a_failed_one(shop):
+    lock = asyncio.Lock()
+
+    async def run(call):
+        async with lock:
+            await call
+            raise KeyError
+
+    first = shop.do("a")
+    second = shop.do("b")
+    third = shop.do("c")
+    with suppress(ExceptionGroup):
+        async with asyncio.TaskGroup() as tasks:
+            for call in (first, second, third):
+                tasks.create_task(run(call))
+
+
 async def plain_function(shop):
     shop.mail.function()
 
 
 @pytest.mark.parametrize(
-    "body", [closed_step, early_end_of_list, race_with_delayed_step, cancelled_step, plain_function]
+    "body",
+    [
+        *(closed_step, early_end_of_list, early_end_of_literal, race_with_delayed_step, cancelled_step),
+        *(steps_behind_a_failed_one, plain_function),
+    ],
 )
 def test_deliberately_unused_call_completes(body):
     with memory_broker() as broker:
@@ -551,3 +579,23 @@ def test_key_of_another_type_pauses_until_it_is_free(is_caught):
         assert len(broker.client.export_history(shop.handle.id)["rows"]) < 10
         shop.handle.result(timeout=2000)
     assert shop.effects == ["charge", "holder", *["mail"] * (not is_caught)]
+
+
+@pytest.mark.parametrize(("reads", "state"), [(0, "completed"), (1, "dead"), (9, "dead")])
+def test_retried_step_never_gets_the_rest_of_a_generator(reads, state):
+    app, tries = App(), []
+
+    @step(name="add", key="all", retry=Retry(max_attempts=2))
+    def add(rows) -> int:
+        tries.append(rows)
+        if len(tries) == 1:
+            list(islice(rows, reads))
+            raise OSError
+        return sum(rows)
+
+    total = app.durable_task(name="total")(lambda: add(row for row in range(4)))
+    with memory_broker(check=False) as broker:
+        broker.run(app)
+        handle = total.submit()
+        broker.run_until_done()
+        assert handle.status().state == state
