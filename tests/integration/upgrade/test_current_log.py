@@ -25,7 +25,8 @@ SEEDS = range(1, 201 if os.environ.get("TQ_LONG") == "1" else 4)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_release_applies_current_log_identically(seed: int, old: Old, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(incremental, "next_format_upgrade", lambda *_: None)  # As during the downgrade window.
-    monkeypatch.setattr(Housekeeper, "_generate_plan", lambda _: ())  # A plan would end that window.
+    for name in ("_generate_plan", "_generate_overrides"):  # These requests need the new format.
+        monkeypatch.setattr(Housekeeper, name, lambda *_: ())
     cluster = play(seed).cluster
     broker = next(host.broker for host in cluster.hosts.values() if host.broker is not None)
     entries = [(index, entry.data) for index, entry in sorted(cluster.committed.entries.items()) if entry.data]

@@ -30,14 +30,16 @@ from tq.statemachine.log_formats import OLDEST_LIVE
 MIB = 1 << 20
 
 
-def run_apps(sandbox: Sandbox, brokers: str, client: Path | None, worker: Path | None, apps: Sequence[str]) -> None:
+def run_apps(
+    sandbox: Sandbox, brokers: str, client: Path | None, worker: Path | None, apps: Sequence[str], arguments: str = ""
+) -> None:
     """Submit and run the tasks of ``apps``. ``client`` and ``worker`` are release directories, or None for the current
     code.
     """
     for app in apps:
         process = sandbox.worker(brokers, app, path=[*filter(None, [worker]), HERE])
         process.start()
-        run(f"import {app}; {app}.use()", brokers, client)
+        run(f"import {app}; {app}.use({arguments})", brokers, client)
         assert process.stop() == 0, process.tail()
 
 
@@ -98,7 +100,8 @@ def test_current_client_and_worker_use_previous_broker(sandbox: Sandbox, previou
     broker = sandbox.broker(SETTINGS)
     use_version(broker, previous)
     broker.start_ready()
-    run_apps(sandbox, broker.address, None, None, apps_of(previous))
+    run_apps(sandbox, broker.address, None, None, ["work"])
+    run_apps(sandbox, broker.address, None, None, ["workflow_tasks"], "can_return_workflows=False")
 
 
 def test_previous_client_and_worker_use_current_broker(sandbox: Sandbox, previous: Old) -> None:

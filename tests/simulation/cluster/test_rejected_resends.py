@@ -67,7 +67,7 @@ def test_split_batch_does_not_report_its_tasks_as_rejected(monkeypatch: pytest.M
     assert ids <= set(caught.value.detail["ids"])
 
 
-def test_first_part_of_a_large_workflow_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_workflow_creates_no_task(monkeypatch: pytest.MonkeyPatch) -> None:
     app = App()
     charge = app.task(name="charge")(lambda: None)
     with cluster(1) as nodes:
@@ -76,4 +76,4 @@ def test_first_part_of_a_large_workflow_is_cancelled(monkeypatch: pytest.MonkeyP
         with pytest.raises(DiskFull):
             group([charge.task() for _ in range(1_001)]).submit()
         nodes.advance(5)
-        assert {task.state for task in nodes.client.list_all()} == {"cancelled"}
+        assert not list(nodes.client.list_all())

@@ -15,6 +15,7 @@ from tests.support.embedded_host import create_worker
 from tq import Client
 from tq.bench.processes import Sandbox, pause_while_alive
 from tq.model.cleanup_rows import read_children
+from tq.model.step_record import is_start_record
 from tq.model.value_record import find_write
 from tq.protocol.messages import AppendSteps
 from tq.testing import MemoryBroker, memory_broker
@@ -28,8 +29,8 @@ SLOTS = 20
 class TriggeredCrashes(CrashInjector):
     """Kills a worker before each write of the task that the triggers choose.
 
-    After a crash, it lets writes through until one is progress. Stored values and the records of awaited children do
-    not reset the task's crash count, so the task would otherwise become dead.
+    After a crash, it lets writes through until one is progress. Stored values, start records and the records of awaited
+    children do not reset the task's crash count, so the task would otherwise become dead.
     """
 
     def __init__(self, triggers: Triggers) -> None:
@@ -52,7 +53,7 @@ class TriggeredCrashes(CrashInjector):
 
 def _lacks_progress(message) -> bool:
     return isinstance(message, AppendSteps) and all(
-        find_write(row) or read_children(row) for _id, _fence, _number, row, *_ in message.items
+        find_write(row) or read_children(row) or is_start_record(row) for _id, _fence, _number, row, *_ in message.items
     )
 
 

@@ -46,7 +46,8 @@ def test_all_tasks_finish_and_leave_no_state(seed: int, monkeypatch: pytest.Monk
     txn = nodes.txn
     left = {table.name: indexes.read_table(txn, table) for table in Table if table not in (Table.META, Table.NAMES)}
     outlive_workers = (keys.manifest(), keys.manifest_state(b""), keys.FORMER_HOOKS)
-    left["KEYS"] = [row for row in left["KEYS"] if not row[0].startswith(outlive_workers)]
+    outlive_tasks = keys.removed_runs()  # The next removal of a schedule deletes such a row.
+    left["KEYS"] = [row for row in left["KEYS"] if not row[0].startswith((*outlive_workers, outlive_tasks))]
     count_of_crons = (keys.CRONS, keys.pack_u64(0))
     assert {name: rows for name, rows in left.items() if rows not in ([], [count_of_crons])} == {}
     assert not key_values.next_expiry_ms(txn)

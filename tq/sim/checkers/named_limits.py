@@ -36,6 +36,7 @@ from tq.protocol.grants import decode_grants
 from tq.sim.checkers.tasks import Violation
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine
+from tq.statemachine.attempts import overrun_record
 from tq.statemachine.durable import step_log
 from tq.statemachine.limits.definitions import limit_id
 from tq.statemachine.results import ApplyResult
@@ -80,22 +81,31 @@ class NamedLimitChecker:
         self._resumed_fences: set[int] = set()  # The leases that need only their task's concurrency limits
         self._now_ms = 0
         self._ending: set[tuple[bytes, int]] = set()  # The leases that end somewhere in the current entry
+        self._overruns: dict[tuple[bytes, int], int] = {}  # How many charges each ended lease's handler still holds
 
     def check_entry(
         self, commands: Sequence[c.Command | TqError], applied: ApplyResult, machine: StateMachine, txn: ReadTxn
     ) -> Iterator[Violation]:
         """Check the starts in an entry, and then compare the number of slots in use."""
-        self._now_ms, self._ending = applied.time_ms, set(applied.released)
+        self._now_ms, self._ending = applied.time_ms, set(applied.released) | self._overruns.keys()
+        self._overruns = {(each.id, each.fence): len(each.charges) for each in overrun_record.read_all(txn)}
         self._find_resumptions(applied, _unstarted_fences(commands), txn)
         for command, response in zip(commands, applied.responses, strict=True):
             if not isinstance(response, TqError):
                 yield from self._follow(command, response)
-        self._charges = {id: charge for id, charge in self._charges.items() if id[:2] not in self._ending}
+        self._charges = {id: charge for id, charge in self._charges.items() if not self._is_ending(id)}
         gates = machine.gates()
         for key in self._bookings:
             counted, held = gates.limit(limit_id(*key)).running, len(self._holders(key))
             if counted != held:
                 yield Violation("slot", key[0], f"entry {applied.index}: {key} counts {counted} charges, not {held}")
+
+    def _is_ending(self, id: ChargeId) -> bool:
+        """Return whether a charge ends in the current entry. An overrun keeps those that have a slot."""
+        return id[:2] in self._ending and not (self._has_slot(id) and self._overruns.get(id[:2]))
+
+    def _has_slot(self, id: ChargeId) -> bool:
+        return any(self._values[use.name].kind is LimitKind.CONCURRENCY for use in self._charges[id].uses)
 
     def check_granted(self, granted: Iterable[ChargeId]) -> Iterator[Violation]:
         """Check the requests for which workers received GRANTED, after the whole log has been checked."""
@@ -169,7 +179,7 @@ class NamedLimitChecker:
         if max(self._paused_until_ms[key], self._paused_until_ms[key[0], None]) > now_ms:
             return "is paused"
         if value.kind is LimitKind.CONCURRENCY:
-            held = sum(id[:2] not in self._ending for id in self._holders(key))
+            held = sum(not self._is_ending(id) for id in self._holders(key))
             return f"has {held} of {value} slots in use" if held >= value.units else None
         if value.kind is LimitKind.QUOTA:
             used = sum(
@@ -195,6 +205,9 @@ class NamedLimitChecker:
         if item.pause is not None and delay_ms:  # A stale lease gets no delay, and pauses nothing.
             name, key, duration_ms = item.pause
             self._pause((name, key), duration_ms)
+        held = [id for id in self._charges if id[:2] == (item.id, item.fence) and self._has_slot(id)]
+        if (item.id, item.fence, item.number) in held and len(held) <= self._overruns.get((item.id, item.fence), 0):
+            return  # The settlement came after the lease's end, so the overrun keeps the charge.
         refunds = {} if item.pause is None else dict.fromkeys(self._values, 0)
         self._end((item.id, item.fence, item.number), None if item.is_unused else refunds | dict(item.used))
 

@@ -69,7 +69,7 @@ def test_renamed_compensations_and_changed_failed_steps_are_reported(sandbox: Sa
 
 
 @pytest.mark.parametrize(
-    ("command", "is_warned"),
+    ("command", "is_rejected"),
     [
         ("replay own TQ_BROKERS", True),
         ("replay own --brokers", False),
@@ -78,11 +78,11 @@ def test_renamed_compensations_and_changed_failed_steps_are_reported(sandbox: Sa
     ],
 )
 def test_app_with_its_own_brokers_is_not_ignored(
-    shared_broker: Broker, tmp_path: Path, command: str, is_warned: bool
+    shared_broker: Broker, tmp_path: Path, command: str, is_rejected: bool
 ) -> None:
     *arguments, last = command.split()
     own = "127.0.0.1:1"  # Each case fails if it connects to this closed port.
     (tmp_path / "own.py").write_text(f"import tq\napp = tq.App({own!r})\n@app.task(name='job')\ndef job(): ...")
     arguments += [last, shared_broker.address] if last == "--brokers" else []
     done = tq(*arguments, brokers=shared_broker.address if last == "TQ_BROKERS" else "", cwd=tmp_path)
-    assert (done.returncode, own in done.stderr) == (0, is_warned), done
+    assert (done.returncode, own in done.stderr) == (is_rejected, is_rejected), done

@@ -47,9 +47,10 @@ def test_no_hook_is_lost_when_leaders_and_workers_are_killed(sandbox, tmp_path, 
     worker, numbers = start_worker(cluster.addresses), {}
     with Client(cluster.addresses, timeout=120) as client:
         eventually("the hook is declared", lambda: bool(client.hooks()), worker, 120)
+        blocker = client.submit("unserved", queue="idle")
         for _ in range(ROUNDS):
             call_count = len(read_calls(tmp_path))
-            for options in ({}, {"delay": 3_600}, {"delay": 3_600, "deadline": 0.5}):
+            for options in ({}, {"delay": 3_600}, {"depends_on": [blocker.id], "deadline": 0.5}):
                 specs = [attrs.evolve(convert.spec(number), **options) for number in range(TASKS)]
                 numbers |= {task.id: number for number, task in enumerate(client.submit_many(specs))}
             wait_for_calls(tmp_path, call_count + 1, worker)
