@@ -371,14 +371,14 @@ def test_a_hook_is_shown_the_headers_of_its_task():
 
 
 @pytest.mark.parametrize(
-    ("name", "middleware", "is_reported"),
+    ("name", "middleware", "is_split"),
     [
         ("tenant", [UseTenant()], True),
         ("tenant", [TracingWorker()], False),
         ("traceparent", [UseTenant()], False),
     ],
 )
-def test_a_batch_with_mixed_headers_is_reported(caplog, name, middleware, is_reported):
+def test_a_batch_with_mixed_headers_is_split(name, middleware, is_split):
     app = App(worker_middleware=middleware)
 
     @app.batch_task(name=f"index{next(NUMBERS)}", size=2, wait=20)
@@ -388,8 +388,7 @@ def test_a_batch_with_mixed_headers_is_reported(caplog, name, middleware, is_rep
     with memory_broker() as broker:
         broker.run(app)
         handles = [index.options(headers={name: value}).submit("document") for value in "ab"]
-        assert [handle.result() for handle in handles] == [2, 2]
-    assert (f"different headers ({name})" in caplog.text) == is_reported
+        assert [handle.result() for handle in handles] == [1 if is_split else 2] * 2
 
 
 def test_a_compensation_leaves_no_context_variable_that_only_after_submit_resets():

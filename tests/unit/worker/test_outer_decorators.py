@@ -1,15 +1,16 @@
-"""Tests of the warning about a decorator above a task or step."""
+"""A worker does not start if a decorator above a task or step cannot do its work."""
 
 from __future__ import annotations
 
 import functools
 import sys
+from contextlib import nullcontext
 from types import ModuleType
 from typing import Any
 
 import pytest
 
-from tq import App, step
+from tq import App, ConfigError, step
 from tq.testing import memory_broker
 
 
@@ -26,33 +27,29 @@ def awaiting(function: Any) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("source", "warnings"),
+    ("source", "is_rejected"),
     [
-        ("@calling\n@app.task\ndef work(): ...", 1),
-        ("@awaiting\n@app.durable_task\nasync def work(): ...", 1),
-        ("@calling\n@step\nasync def work(): ...", 1),
-        ("@awaiting\n@calling\n@step\nasync def work(): ...", 1),
-        ("@cache\n@step\ndef work(): ...", 1),
-        ("class Service:\n @calling\n @step\n async def work(self): ...", 1),
-        ("class Service:\n @staticmethod\n @step\n async def work(): ...", 0),
-        ("@app.task\n@calling\ndef work(): ...", 0),
-        ("@step\n@cache\ndef work(): ...", 0),
-        ("@calling\n@step\ndef work(): ...", 0),
-        ("@awaiting\n@step\nasync def work(): ...", 0),
-        ("@(lambda task: task)\n@app.task\ndef work(): ...", 0),
-        ("@app.task\ndef work(): ...\nlocal_work = calling(work)", 0),
-        ("@calling\ndef work(): ...\ntask = app.task(work)", 0),
+        ("@calling\n@app.task\ndef work(): ...", True),
+        ("@awaiting\n@app.durable_task\nasync def work(): ...", True),
+        ("@calling\n@step\nasync def work(): ...", True),
+        ("@awaiting\n@calling\n@step\nasync def work(): ...", True),
+        ("@cache\n@step\ndef work(): ...", True),
+        ("class Service:\n @calling\n @step\n async def work(self): ...", True),
+        ("class Service:\n @staticmethod\n @step\n async def work(): ...", False),
+        ("@app.task\n@calling\ndef work(): ...", False),
+        ("@step\n@cache\ndef work(): ...", False),
+        ("@calling\n@step\ndef work(): ...", False),
+        ("@awaiting\n@step\nasync def work(): ...", False),
+        ("@(lambda task: task)\n@app.task\ndef work(): ...", False),
+        ("@app.task\ndef work(): ...\nlocal_work = calling(work)", False),
+        ("@calling\ndef work(): ...\ntask = app.task(work)", False),
     ],
 )
-def test_warning_at_worker_start(
-    source: str, warnings: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_worker_start(source: str, is_rejected: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     app, module = App(), ModuleType("decorated")
     monkeypatch.setitem(sys.modules, "decorated", module)
     vars(module).update(app=app, step=step, calling=calling, awaiting=awaiting, cache=functools.cache)
     exec(source, vars(module))
     app.task(name="other")(lambda: None)
-    with memory_broker() as broker:
+    with memory_broker() as broker, pytest.raises(ConfigError, match=r"decorated\.") if is_rejected else nullcontext():
         broker.run(app)
-        broker.run(app)
-    assert sum("decorated." in each.getMessage() for each in caplog.records if each.name == "tq") == warnings
