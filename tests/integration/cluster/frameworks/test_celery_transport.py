@@ -139,9 +139,7 @@ def test_custom_consumer_handles_its_own_errors(app: Celery, client: Client, que
     assert client.states(ids) == ["completed", "pending"]
 
 
-def test_replay_warns_once_about_a_call_outside_a_step(
-    app: Celery, client: Client, queue: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_durable_task_pauses_before_a_call_outside_a_step(app: Celery, client: Client, queue: str) -> None:
     native = App()
 
     @step(name="send")
@@ -150,24 +148,17 @@ def test_replay_warns_once_about_a_call_outside_a_step(
 
     @native.durable_task(name="remind")
     def remind() -> None:
-        app.send_task("repeated", queue=queue)
         send()
         sleep(3600)
-        sleep(3600)
-        app.send_task("last", queue=queue)
+        app.send_task("repeated", queue=queue)
 
     app.send_task("outside", queue=queue)
     with memory_broker() as broker:
         broker.run(native)
-        remind.submit()
-        broker.advance(3 * 3600)
-    assert sorted(task.type for task in client.list(queue=queue).tasks) == [
-        "in-step",
-        "last",
-        "outside",
-        *["repeated"] * 3,
-    ]
-    assert [record.args for record in caplog.records if "inside a step" in record.getMessage()] == [("repeated",)]
+        handle = remind.submit()
+        broker.advance(3600 + 60)
+        assert handle.status().reason == "diverged"
+    assert sorted(task.type for task in client.list(queue=queue).tasks) == ["in-step", "outside"]
 
 
 def test_retry_in_a_failed_chord_is_reported(
