@@ -1,4 +1,4 @@
-"""Detects rows that are alone in a transaction which the outbox has begun, and which probably nothing will commit."""
+"""Detects a transaction that the outbox has begun and that has no other write, because nothing may commit it."""
 
 from __future__ import annotations
 

@@ -2,8 +2,8 @@
 
 A *pool* is the set of workers with a manifest that have the same task types, queues and schedule names. A manifest
 alone does not identify a deploy, because a renamed schedule leaves it unchanged. When a pool's last worker leaves, the
-pool stays *dormant* with those of its schedules that nobody else declares. Each is retired once a connected pool
-*replaces* the dormant one: it serves the schedule's queue, and runs the same code without that schedule.
+pool becomes *dormant*, and keeps the schedules that no other pool declares. Such a schedule is retired when a connected
+pool *replaces* the dormant one, which means that it serves the schedule's queue and runs the same code without it.
 
 Another deployment of the app can look like that too, for example if it does not import the module with the schedule.
 The pools that ran alongside a pool, its *neighbours*, therefore never replace it. The exception is a neighbour with
