@@ -1,4 +1,4 @@
-# You need only Python 3.11 or newer and make. Each target creates the virtual environment that it needs in .venv.
+# You need only Python 3.15 or newer and make. Each target creates the virtual environment that it needs in .venv.
 
 PYTHON ?= python3
 VENV ?= .venv
@@ -42,11 +42,6 @@ WORKER_TESTS := tests/unit/app tests/unit/runtime tests/unit/testing tests/unit/
 	$(addprefix tests/integration/cluster/,tasks/test_app.py tasks/test_durable_execution.py workers/test_timeout_stress.py \
 		workers/test_restarts.py workers/test_worker.py workers/test_worker_lifecycle.py embedded) \
 	--ignore=tests/unit/app/workflows --ignore=tests/unit/testing/test_documented.py --ignore=$(HOST_TESTS)
-# These use the interpreter's frames, bytecode and annotations.
-QUICK_WORKER_TESTS := -m 'not (slow or hypothesis)' tests/unit/runtime tests/unit/app/durable tests/unit/app/serialization \
-	$(addprefix tests/unit/worker/,lifecycle test_health.py test_resources.py executors/test_threads.py) \
-	$(addprefix tests/integration/cluster/,tasks/test_app.py workers/test_timeout_stress.py) \
-	'$(HOST_TESTS)/test_hosts.py::test_task_survives_a_sigterm_to_every_process[django-asgi-uvicorn-workers]'
 # RETRY=1 runs failed tests of real processes once more, but only after a complete run (exit status 1).
 RETRY_FAILED := $(if $(RETRY),--cache-clear || { test $$? = 1 && $(BIN)/python -m tests.tools.retry; })
 
@@ -109,8 +104,8 @@ test-unit: $(INSTALLED) $(INSTALLED_SDKS)  ## run the unit tests that are not qu
 test-integration: $(INSTALLED) $(INSTALLED_SDKS)  ## run the simulations, models, upgrades and tests of real processes [RETRY=1]
 	$(PYTEST) --numprocesses=4 --suite=integration $(RETRY_FAILED)
 
-test-worker: $(INSTALLED)  ## run the worker and durable execution tests [PYTHON=python3.14 VENV=.venv/3.14] [QUICK=1] [RETRY=1]
-	$(PYTEST) $(if $(QUICK),--numprocesses=0 $(QUICK_WORKER_TESTS),--numprocesses=3 $(WORKER_TESTS)) $(RETRY_FAILED)
+test-worker: $(INSTALLED)  ## run the worker and durable execution tests [PYTHON=python3.16 VENV=.venv/3.16] [RETRY=1]
+	$(PYTEST) --numprocesses=3 $(WORKER_TESTS) $(RETRY_FAILED)
 
 test-old-manual: $(INSTALLED) $(INSTALLED_SDKS) $(if $(QUICK),,$(INSTALLED_LIBRARIES) $(INSTALLED_HOSTS))  ## run the examples in the manual of 0.14.0 against the current code [QUICK=1 omits the release tests]
 	$(BIN)/python -m tests.tools.old_manual --durations=20 $(if $(QUICK),-m 'not release',--numprocesses=3 --dist=loadfile)
@@ -118,7 +113,7 @@ test-old-manual: $(INSTALLED) $(INSTALLED_SDKS) $(if $(QUICK),,$(INSTALLED_LIBRA
 test-release: $(INSTALLED) $(INSTALLED_SDKS) $(INSTALLED_TYPESCRIPT) $(INSTALLED_LIBRARIES) $(INSTALLED_HOSTS)  ## run the tests that CI leaves out: older releases, deployments and benchmarks [TESTS=paths] [RETRY=1]
 	$(PYTEST) --numprocesses=4 --suite=release $(TESTS) $(RETRY_FAILED)
 
-test-hosts: $(INSTALLED) $(INSTALLED_HOSTS)  ## test embedded mode under every host, with tq's wheel in a new environment [HOST_PYTHON=3.14] [RETRY=1]
+test-hosts: $(INSTALLED) $(INSTALLED_HOSTS)  ## test embedded mode under every host, with tq's wheel in a new environment [HOST_PYTHON=3.15] [RETRY=1]
 	$(BIN)/python -m tests.tools.release.host_environment $(VENV)/hosts $(HOST_PYTHON)
 	export HOSTS_BIN=$(abspath $(VENV))/hosts/bin; $(PYTEST) --numprocesses=3 --dist=load $(HOST_TESTS) $(RETRY_FAILED)
 
@@ -186,7 +181,7 @@ manifests: $(INSTALLED)  ## regenerate deploy/kubernetes/ from the Helm chart; n
 	$(BIN)/python -m tests.system.deploy.kubernetes.manifests
 
 constraints: $(INSTALLED)  ## pin the newest allowed version of every dependency in deploy/constraints.txt
-	$(BIN)/python -m uv pip compile --quiet --upgrade --universal --python-version 3.11 --all-extras --no-annotate \
+	$(BIN)/python -m uv pip compile --quiet --upgrade --universal --python-version 3.15 --all-extras --no-annotate \
 		--custom-compile-command 'make constraints' --output-file $(CONSTRAINTS) \
 		pyproject.toml tests/integration/language_models/requirements.txt
 
@@ -221,7 +216,7 @@ release-status: $(INSTALLED)  ## show which release stages are due, and why
 # The environments that the targets above need.
 
 $(BIN)/python:
-	@$(PYTHON) -c 'import sys; v = sys.version_info; v >= (3, 11) or sys.exit("tq needs Python 3.11 or newer, this is %d.%d: make PYTHON=python3.12 ..." % v[:2])'
+	@$(PYTHON) -c 'import sys; v = sys.version_info; v >= (3, 15) or sys.exit("tq needs Python 3.15 or newer, this is %d.%d: make PYTHON=python3.15 ..." % v[:2])'
 	@$(call create_environment,$(VENV))
 
 # The development tools are many times as large as tq, so the targets that only run tq do not install them.
@@ -247,9 +242,9 @@ $(INSTALLED_HOSTS): $(HOST_TESTS)/requirements.txt | $(INSTALLED)
 
 # These tools generate and compile a client for the HTTP API. The generator needs Java.
 $(INSTALLED_TYPESCRIPT): | $(INSTALLED)
-	$(INSTALL) --no-deps --upgrade --target $(@D) openapi-generator-cli==7.26.0
+	$(INSTALL) --no-deps --upgrade --target $(@D) openapi-generator-cli==7.29.0
 	java -jar $(@D)/openapi_generator_cli/openapi-generator.jar version
-	npm install --silent --no-audit --prefix $(@D) typescript@5.9.3
+	npm install --silent --no-audit --prefix $(@D) typescript@7.1.2
 	@touch $@
 
 $(DOCS)/.installed: docs/site/requirements.txt

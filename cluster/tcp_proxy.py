@@ -167,7 +167,7 @@ class TcpProxy:
                     async with await trio.open_tcp_stream(*route.target) as upstream, trio.open_nursery() as nursery:
                         nursery.start_soon(_pump, route, near, upstream, nursery.cancel_scope)
                         nursery.start_soon(_pump, route, upstream, near, nursery.cancel_scope)
-            except* (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
+            except* OSError, trio.BrokenResourceError, trio.ClosedResourceError:
                 pass  # one side has closed, so the other is closed too
             finally:
                 route.scopes.discard(scope)

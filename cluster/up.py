@@ -73,7 +73,7 @@ class DetachedProcess:
             process = psutil.Process(pid)
             if process.status() != psutil.STATUS_ZOMBIE and self._marker in process.cmdline():
                 return pid
-        except (FileNotFoundError, ValueError, psutil.NoSuchProcess, psutil.AccessDenied):
+        except FileNotFoundError, ValueError, psutil.NoSuchProcess, psutil.AccessDenied:
             return None
         return None
 
@@ -152,7 +152,7 @@ class Node(DetachedProcess):
             response = connection.getresponse()
             body = json.loads(response.read())
             return str(body["role"]) if response.status == 200 else None
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None
         finally:
             connection.close()
@@ -314,7 +314,7 @@ def background(cluster: Cluster, with_proxy: bool) -> int:
     started = cluster.start(with_proxy=with_proxy)
     try:
         leader = cluster.wait_for_leader()
-    except (ClusterError, KeyboardInterrupt):
+    except ClusterError, KeyboardInterrupt:
         _kill(started)
         # No node is left, so stop the proxy too.
         if not cluster.running:

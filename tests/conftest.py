@@ -96,7 +96,7 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, None, None]:
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None]:
     for item in filter(is_release_only, items):  # This must precede the selection by `-m`.
         item.add_marker("release")
     items.sort(key=lambda item: (not item.nodeid.startswith(FIRST_MODULES), item.nodeid.startswith(LAST_MODULES)))

@@ -74,6 +74,6 @@ def _read_git_revision(root: Path) -> str:
     ]
     try:
         process = subprocess.run(command, capture_output=True, text=True, timeout=GIT_TIMEOUT_S, check=False, cwd=root)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     return process.stdout.strip()

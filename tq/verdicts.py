@@ -188,7 +188,7 @@ def _to_seconds(name: str, seconds: Seconds | str | None) -> float:
         if math.isfinite(number):
             return max(0, number if isinstance(number, int) else float(number))
         shown = repr(seconds)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         shown = repr(seconds)
     except OverflowError:  # The integer is too large for a float.
         shown = "<a very large integer>"

@@ -13,17 +13,14 @@ jobs:
   check:
     runs-on: ubuntu-latest
     timeout-minutes: 45
-    strategy:
-      fail-fast: false
-      matrix:
-        include:
-          - { python: "3.11", targets: check docs test test-unit }
-          - { python: "3.15", targets: test-worker QUICK=1 RETRY=1 }
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # Tests extract earlier releases from the history.
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
-      - run: make ${{ matrix.targets }}
+          python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
+      - run: make check docs test test-unit

@@ -1,51 +1,54 @@
-"""A comprehension must not read a global or closure variable whose name is a sibling comprehension's loop variable.
+"""A comprehension must not read a closure variable whose name is a sibling comprehension's loop variable.
 
-Python 3.12 inlines comprehensions, and such a read can raise ``UnboundLocalError``. Globals and built-ins are affected
-up to Python 3.12.3 (python/cpython#118513), and closure variables also in later versions (python/cpython#156664).
+Python inlines comprehensions, and such a read raises ``UnboundLocalError`` (python/cpython#156664).
 """
 
-import symtable
-import sys
+import ast
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parents[2]
-INLINED = ("listcomp", "setcomp", "dictcomp")
-
-pytestmark = pytest.mark.skipif(sys.version_info >= (3, 12), reason="inlined comprehensions have no symbol tables")
-
-
-def comprehension_symbols(scope):
-    for child in scope.get_children():
-        if child.get_name() in INLINED:
-            yield from child.get_symbols()
-            yield from comprehension_symbols(child)
+INLINED = (ast.ListComp, ast.SetComp, ast.DictComp)
+FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 
 
-def find_conflicts(scope):
-    symbols = list(comprehension_symbols(scope))
-    loop_variables = {symbol.get_name() for symbol in symbols if symbol.is_local()}
-    closure_variables = {symbol.get_name() for symbol in scope.get_symbols() if symbol.is_free()}
-    globals_read = {symbol.get_name() for symbol in symbols if symbol.is_global()}
-    closure_variables_read = {symbol.get_name() for symbol in symbols if symbol.is_free()} & closure_variables
-    for name in sorted(loop_variables & (globals_read | closure_variables_read)):
-        yield scope.get_name(), name
-    for child in scope.get_children():
-        yield from find_conflicts(child)
+def own_nodes(scope):
+    """Yield the nodes of a scope, without the contents of its functions and comprehensions."""
+    for child in ast.iter_child_nodes(scope):
+        yield child
+        if not isinstance(child, INLINED + FUNCTIONS):
+            yield from own_nodes(child)
+
+
+def names(nodes, context):
+    return {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, context)}
+
+
+def find_conflicts(scope, enclosing=frozenset()):
+    nodes = list(own_nodes(scope))
+    local = names(nodes, ast.Store) | {node.arg for node in nodes if isinstance(node, ast.arg)}
+    comprehensions = [list(ast.walk(node)) for node in nodes if isinstance(node, INLINED)]
+    loop_variables = {name for each in comprehensions for name in names(each, ast.Store)}
+    read = {name for each in comprehensions for name in names(each, ast.Load) - names(each, ast.Store)}
+    for name in sorted(loop_variables & read & enclosing - local):
+        yield getattr(scope, "name", "lambda"), name
+    for node in nodes:
+        if isinstance(node, FUNCTIONS):
+            yield from find_conflicts(node, enclosing | local if isinstance(scope, FUNCTIONS) else enclosing)
 
 
 def conflicts_in(source):
-    return list(find_conflicts(symtable.symtable(source, "<source>", "exec")))
+    return list(find_conflicts(ast.parse(source)))
 
 
 @pytest.mark.parametrize(
     ("source", "expected"),
     [
-        ("def f(items): return [id for id in items], {id(item) for item in items}", [("f", "id")]),
         ("def g(x):\n def f(items): return [x for x in items], [x for _ in items]", [("f", "x")]),
-        ("def f(items): return [id for id in items], {id for id in items}", []),
-        ("def f(items, x): return [x for x in items], [x for _ in items]", []),
+        ("def f(items): return [id for id in items], {id(item) for item in items}", []),
+        ("def g(x):\n def f(items): return [x for x in items], {x for x in items}", []),
+        ("def g(x):\n def f(items, x): return [x for x in items], [x for _ in items]", []),
     ],
 )
 def test_conflicts_are_detected(source, expected):

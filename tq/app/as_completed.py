@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self
 
 from tq.app.async_bridge import call_in_thread
 from tq.app.durable.await_tasks import current_durable_context
@@ -47,8 +47,6 @@ from tq.worker.context import CURRENT, AttemptContext, waiting_for_tasks
 from tq.worker.durable.loop_timers import has_scope_deadline
 from tq.worker.durable.suspension import ActiveWait
 
-T = TypeVar("T")
-
 FINAL_EVENTS: Final = sorted(FINAL_STATE_NAMES | {"purged", "group_ended", "group_purged"})
 """The events that mean that a task or group has finished."""
 POLL_S_MIN: Final = 0.02
@@ -60,7 +58,7 @@ class _PollOver(Exception):
     """Returns control to a durable task that is still waiting, so that it can be suspended."""
 
 
-class Completed(Generic[T]):
+class Completed[T]:
     """The iterator that ``as_completed`` returns. It supports both ``for`` and ``async for``."""
 
     def __init__(self, handles: Iterable[TaskHandle[T]], timeout: Seconds | None) -> None:
@@ -325,7 +323,7 @@ class Completed(Generic[T]):
         )
 
 
-def as_completed(handles: Iterable[TaskHandle[T]], *, timeout: Seconds | None = None) -> Completed[T]:
+def as_completed[T](handles: Iterable[TaskHandle[T]], *, timeout: Seconds | None = None) -> Completed[T]:
     """Iterate over task handles in the order in which their tasks finish, successfully or not.
 
     Each handle is yielded once. Tasks that have already finished come first.

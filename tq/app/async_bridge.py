@@ -14,7 +14,7 @@ import math
 import threading
 from collections.abc import Callable
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from tq.client.blocking_warning import call_for_coroutine
 from tq.client.operations.outbox import SUBMIT_METHODS
@@ -24,7 +24,6 @@ from tq.worker.context import CURRENT
 if TYPE_CHECKING:
     from tq.client.async_client import AsyncClient
 
-T = TypeVar("T")
 REQUEST_THREADS_MAX: Final = 32  # Per event loop of a worker, where one task may start thousands of short requests.
 SHORT_METHODS: Final = SUBMIT_METHODS | {
     method.__name__ for method in (Client.get, Client.states, Client.group_members, Client.retry)
@@ -71,12 +70,12 @@ class AsyncClients:
         await client.__aexit__(None, None, None)
 
 
-async def call_inline(function: Callable[[], T]) -> T:
+async def call_inline[T](function: Callable[[], T]) -> T:
     """Call a blocking client's method directly. Use this only for calls that do no network I/O."""
     return function()
 
 
-async def call_in_thread(function: Callable[[], T], *, is_short: bool = False) -> T:
+async def call_in_thread[T](function: Callable[[], T], *, is_short: bool = False) -> T:
     """Call a blocking client's method in a thread, which stops waiting if the coroutine is cancelled.
 
     Only the short requests of tasks share ``REQUEST_THREADS_MAX``. Other calls, such as long waits, are not limited.

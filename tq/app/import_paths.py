@@ -60,7 +60,7 @@ def _look_up(module: str, name: str) -> object:
     """Return the object with this dotted name in an imported module, or None."""
     try:
         return attrgetter(name)(sys.modules[module])
-    except (KeyError, AttributeError):
+    except KeyError, AttributeError:
         return None
 
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import copy
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-T = TypeVar("T")
 _IMMUTABLE: Final = frozenset({str, int, float, bool, bytes, type(None)})
 
 
-def snapshot(value: T) -> T:
+def snapshot[T](value: T) -> T:
     """Return a deep copy of a value. An object that cannot be copied, such as one with a lock, is shared instead."""
     try:
         copied: T = _copy(value)

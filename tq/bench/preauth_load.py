@@ -67,7 +67,7 @@ class PreauthLoad:
             with trio.socket.socket() as sock:
                 await sock.connect(self._address)
                 await behaviour(self, trio.SocketStream(sock))
-        except (OSError, ssl.SSLError, trio.BrokenResourceError, trio.ClosedResourceError):
+        except OSError, ssl.SSLError, trio.BrokenResourceError, trio.ClosedResourceError:
             pass  # The broker is expected to drop these connections.
 
     async def stay_silent(self, stream: trio.SocketStream) -> None:

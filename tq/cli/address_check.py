@@ -32,7 +32,7 @@ def check_announced_address(
         brokers = with_access_of(common.brokers, address)
         with connect(context, attrs.evolve(common, brokers=brokers, timeout=TIMEOUT_S)) as client:
             responder = client.cluster_status()["cluster"]
-    except (Unauthenticated, PermissionDenied):
+    except Unauthenticated, PermissionDenied:
         return None  # A broker responded. A new member may not have received the keys yet.
     except TqError as error:
         reason = f"it does not work from this machine ({error.message})"

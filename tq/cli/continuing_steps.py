@@ -64,7 +64,7 @@ def _build_notes(client: Client, states: Mapping[str, str]) -> Iterator[str]:
                 continue
             seen.update(step.id for step in workflow.steps)
             steps = _find_continuing(client, workflow, states)
-        except (NotFound, InvalidState, PermissionDenied):  # The task is in no workflow that this key may read.
+        except NotFound, InvalidState, PermissionDenied:  # The task is in no workflow that this key may read.
             continue
         if steps:
             yield _format_note(id, steps, has_command=_can_cancel(client, workflow))
@@ -109,7 +109,7 @@ def _can_cancel(client: Client, workflow: WorkflowInfo) -> bool:
     """Return whether the broker can identify the workflow, which it cannot if its last step is shared or purged."""
     try:
         return workflow.returned_by is not None or client.workflow(workflow.id).steps[0].id == workflow.steps[0].id
-    except (NotFound, InvalidState):
+    except NotFound, InvalidState:
         return False
 
 

@@ -46,5 +46,5 @@ def _iter_failed_owners(client: Client, id: str) -> Iterator[tuple[str, str, str
                 return
             yield id, owner, info.state
             id = owner
-    except (NotFound, InvalidState, PermissionDenied):  # The task is in no workflow that this key may read.
+    except NotFound, InvalidState, PermissionDenied:  # The task is in no workflow that this key may read.
         return

@@ -93,7 +93,7 @@ def _parse_time(option: str, text: str, duration_text: str, now: float, hint: st
         return number / 1000 if number >= EPOCH_MS_MIN else number
     try:
         return datetime.datetime.fromisoformat(add_time_zone(option, text).strip()).timestamp()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise typer.BadParameter(f"{text!r} is not a time. {hint}", param_hint=option) from None
 
 
@@ -110,7 +110,7 @@ def add_time_zone(option: str, text: str) -> str:
         # all other times.
         first, second = parsed.timestamp(), parsed.replace(fold=1).timestamp()
         local = parsed.astimezone().isoformat()
-    except (ValueError, OverflowError, OSError):  # Windows raises OSError for a time before 1970.
+    except ValueError, OverflowError, OSError:  # Windows raises OSError for a time before 1970.
         return text
     if first != second:
         raise typer.BadParameter(

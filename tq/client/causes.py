@@ -62,7 +62,7 @@ def _find_cause(explain: Explain, facts: ExplainFacts, seen: set[str]) -> Operat
             other = yield from explain(id)
         except NotFound:  # It was purged in the meantime.
             continue
-        except (Backpressure, BrokerUnavailable):  # The explanations that have arrived are still valid.
+        except Backpressure, BrokerUnavailable:  # The explanations that have arrived are still valid.
             return None
         if not is_cancelled or _stopped_first(facts_of(other), facts):
             return other

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import re
-from typing import Final, TypeVar
+from typing import Final
 
 from tq.model import rates
 from tq.util.units import UNIT_SECONDS
 
-T = TypeVar("T")
 _COUNT: Final = r"([1-9][0-9]{0,2}(?:,[0-9]{3})+|[0-9]+(?:_[0-9]+)*)"
 _SPELLED: Final = re.compile(rf"{_COUNT} ?(?:/|per ) ?([1-9][0-9]{{0,8}})? ?([a-z]+)(?: burst {_COUNT})?")
 
 
-def normalize_rate(value: T) -> T | str:
+def normalize_rate[T](value: T) -> T | str:
     """Convert a spelling such as ``200_000 per minute``. Return any other value unchanged, for the caller to check."""
     if not isinstance(value, str) or rates.split(value) or not (match := _SPELLED.fullmatch(value)):
         return value

@@ -9,12 +9,11 @@ from __future__ import annotations
 import builtins
 import sys
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tq.errors import RemoteError, TaskCancelled, TaskExpired, TaskFailed, TaskSkipped, WaitTimeout
 
 WaitError = TaskFailed | TaskCancelled | TaskExpired | TaskSkipped | WaitTimeout | RemoteError
-E = TypeVar("E", bound=WaitError)
 
 CELERY_EQUIVALENTS: Final[dict[type, tuple[str, ...]]] = {
     WaitTimeout: ("celery.exceptions.TimeoutError", "TimeoutError"),
@@ -24,7 +23,7 @@ CELERY_EQUIVALENTS: Final[dict[type, tuple[str, ...]]] = {
 """The exceptions that Celery raises in the same situations. Programs can catch them while Celery is installed."""
 
 
-def convert_error(error: E) -> E:
+def convert_error[E: WaitError](error: E) -> E:
     """Return a copy of a tq error that ``except`` clauses written for Celery also catch.
 
     The copy's class inherits from the tq error's class and from Celery's equivalent. If Celery has no equivalent, the

@@ -277,7 +277,7 @@ async def _fetch_role(addresses: NodeAddresses) -> str | None:
             await stream.send_all(b"GET /health/ready HTTP/1.1\r\nHost: dev\r\nConnection: close\r\n\r\n")
             while data := await stream.receive_some(READ_BYTES):
                 response += data
-    except (OSError, trio.BrokenResourceError):
+    except OSError, trio.BrokenResourceError:
         return None
     head, _, body = response.partition(b"\r\n\r\n")
     if not head.startswith(b"HTTP/1.1 200"):

@@ -31,13 +31,11 @@ import math
 import struct
 from collections.abc import Callable, Sequence
 from hashlib import sha256
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import cbor2
 
 from tq.limits import CBOR_DEPTH_MAX, ENTRY_DEPTH_MAX
-
-T = TypeVar("T")
 
 dumps = cbor2.dumps
 
@@ -223,7 +221,7 @@ def require_plain(value: object) -> None:
             raise ValueError(f"unsupported CBOR value {item!r}")
 
 
-def cache_latest(check: Callable[[Any], T]) -> Callable[[Any], T]:
+def cache_latest[T](check: Callable[[Any], T]) -> Callable[[Any], T]:
     """Cache the latest result of a pure check of decoded values, for a large value that a whole fleet sends."""
     latest: tuple[bytes, T] | None = None
 

@@ -149,7 +149,7 @@ class Timetable:
             # `_matching_times` is a CronSim iterator, and setting `dt` makes it continue from that time.
             self._matching_times.dt = _EPOCH + timedelta(seconds=wall_s)
             return int((next(self._matching_times) - _EPOCH).total_seconds())
-        except (StopIteration, OverflowError):
+        except StopIteration, OverflowError:
             return None
 
     def _next_by_wall_clock(self, after_s: int) -> int | None:

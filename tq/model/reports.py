@@ -17,7 +17,7 @@ Decoding does not validate. ``protocol/fields.py`` validates requests, and ``sta
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from tq.model.enums import Reason, ReportOutcome
 from tq.model.failure_facts import FailureFacts
@@ -158,7 +158,7 @@ class FollowBody(NamedTuple):
     parameter: str
 
 
-ReportStatus: TypeAlias = int | list[int | None]
+type ReportStatus = int | list[int | None]
 """The response to an outcome, checkpoint, step record or value: APPLIED, ALREADY or an encoded ``Rejection``."""
 
 

@@ -48,5 +48,5 @@ def decode_plain(data: bytes, content_type: str) -> LogTail | None:
     """Decode a log without the task's codec, or return None if that is impossible."""
     try:
         return _from_text(json.loads(data)) if content_type == LOG_TYPE_PREFIX + JSON else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None

@@ -34,7 +34,7 @@ def find_leader(access: ConnectionOptions, client_name: str, candidates: Iterabl
         try:
             hello = _greet(access, client_name, address)
             check_release(hello)
-        except (OSError, ConnectionLost, TqError):
+        except OSError, ConnectionLost, TqError:
             continue  # The caller could not use this address either.
         if LEADER in hello.features and hello.cluster_id == access.pin.cluster_id:
             return address

@@ -83,7 +83,7 @@ def parse_json_line(line: str) -> Values | None:
         return None
     try:
         values: Values = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return values
 

@@ -224,7 +224,7 @@ class LineWriter:
                 self._write(self._format_loss_report())
                 self.lost = 0
             self._write(text)
-        except (OSError, ValueError):  # ValueError: a task has closed the stream.
+        except OSError, ValueError:  # ValueError: a task has closed the stream.
             self.lost += 1
 
     def flush(self) -> None:
@@ -244,7 +244,7 @@ class LineWriter:
                     if not written:
                         raise BlockingIOError("the log stream is not accepting data")
                     remaining = remaining[written:]
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise
         except BaseException:
             # An interrupt may have skipped the lock's release. Every thread needs it, so release it immediately.

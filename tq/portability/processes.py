@@ -106,15 +106,9 @@ def _list_pids() -> list[int]:
 
 def has_child_exited(pid: int) -> bool:
     """Return whether a child process has exited, without collecting its exit status."""
-    if sys.platform == "linux":
-        return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
-    else:  # Python has no os.waitid on macOS before 3.13.
-        import psutil
-
-        try:
-            return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
-        except psutil.NoSuchProcess:
-            return True
+    if sys.platform == "win32":
+        raise AssertionError("Windows runs no workers")
+    return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
 
 
 def process_clock_s() -> float:

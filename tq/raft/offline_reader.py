@@ -92,7 +92,7 @@ class OfflineLogReader:
                 self._segments.append((path, scan))
                 self.last_index, self.last_term = scan.last_index, scan.last_term
                 inspect_tail(self._disk, file, scan, 0, is_last=is_last)
-            except (BadHeader, DataDamaged):
+            except BadHeader, DataDamaged:
                 return False
         return True
 

@@ -68,30 +68,20 @@ def preserve_current_loop() -> Iterator[None]:
     """
     import asyncio
 
-    before, was_set = _peek_current_loop(), getattr(_get_policy_state(), "_set_called", True)
+    before = _peek_current_loop()
     try:
         yield
     finally:
         after = _peek_current_loop()
         if after is not before and (before is not None or after.is_closed()):
             asyncio.set_event_loop(before)
-        if not was_set and _peek_current_loop() is None and (state := _get_policy_state()) is not None:
-            state._set_called = False  # Only then does `get_event_loop` create a loop on demand.
 
 
 def _peek_current_loop() -> Any:
-    """Return the thread's current loop or None, without creating a loop, which later forks would share."""
-    if sys.version_info >= (3, 14):
-        with suppress(RuntimeError):
-            return sys.modules["asyncio"].get_event_loop()
-    return getattr(_get_policy_state(), "_loop", None)
-
-
-def _get_policy_state() -> Any:
-    """Return the loop policy's thread-local state, if any. No future Python reaches this, so it has no probe."""
-    if sys.version_info >= (3, 14):
-        return None
-    return getattr(sys.modules["asyncio"].get_event_loop_policy(), "_local", None)
+    """Return the thread's current loop, or None."""
+    with suppress(RuntimeError):
+        return sys.modules["asyncio"].get_event_loop()
+    return None
 
 
 # ---- Probes ------------------------------------------------------------------------------------------

@@ -5,8 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from contextvars import Context as Variables
-from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
 
@@ -41,7 +39,7 @@ def callback_referents(callback: Any) -> Iterator[Any]:
     for cell in getattr(callback, "__closure__", None) or ():
         with suppress(ValueError):  # The variable is not assigned.
             values.append(cell.cell_contents)
-    # From Python 3.14, `gather` and `shield` refer to the task that called them, which need not be awaiting them.
+    # `gather` and `shield` refer to the task that called them, which need not be awaiting them.
     ignored = sys.modules["asyncio"].Task if is_defined_by_asyncio(callback) else ()
     yield from (value for value in values if not isinstance(value, ignored))
 
@@ -85,19 +83,6 @@ def _awaited_futures(task: Any) -> list[Any] | None:
         else:
             found.append(future)
     return found
-
-
-def task_variables(task: Any) -> Variables | None:
-    """Return the context variables of a task that is blocked, or None if they are unknown."""
-    return _task_variables(task) if TASK_VARIABLES.is_available() else None
-
-
-def _task_variables(task: Any) -> Any:
-    if hasattr(task, "get_context"):
-        return task.get_context()
-    # On Python 3.11, a task's context is reachable only through the callback that will wake it.
-    callbacks = getattr(task._fut_waiter, "_callbacks", None) or ()
-    return next((variables for wake, variables in callbacks if getattr(wake, "__self__", None) is task), None)
 
 
 def has_unretrieved_exception(task: Any) -> bool:
@@ -154,17 +139,6 @@ async def _probe_awaited_futures() -> bool:
 
 
 @asyncio_probe
-async def _probe_task_variables() -> bool:
-    import asyncio
-
-    variable, variables = ContextVar[bool]("tq_probe"), Variables()
-    variables.run(variable.set, True)
-    task = asyncio.create_task(asyncio.Event().wait(), context=variables)
-    await asyncio.sleep(0)
-    return bool(_task_variables(task)[variable])
-
-
-@asyncio_probe
 async def _probe_retrieval() -> bool:
     import asyncio
 
@@ -195,11 +169,6 @@ AWAITED_FUTURES: Final = Capability(
     "find the futures that an asyncio task awaits",
     "A durable task with several asyncio branches is suspended only after the usual idle period.",
     _probe_awaited_futures,
-)
-TASK_VARIABLES: Final = Capability(
-    "read the context variables of an asyncio task",
-    "A durable task on asyncio is suspended only after the usual idle period.",
-    _probe_task_variables,
 )
 RETRIEVAL: Final = Capability(
     "tell whether the exception of an asyncio task was retrieved",

@@ -57,7 +57,7 @@ def _is_joining(frames: list[FrameType]) -> bool:
 
 def _probe_coroutine_stacks() -> bool:
     @coroutine
-    def block() -> Generator[None, None, None]:
+    def block() -> Generator[None]:
         yield
 
     async def generate() -> AsyncIterator[None]:

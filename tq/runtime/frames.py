@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import inspect
 import sys
 import threading
@@ -51,15 +50,7 @@ def thread_frames() -> dict[int, FrameType]:
 
 
 def _read_thread_frames() -> dict[int, FrameType]:
-    # Python 3.11 can collect garbage while this call holds the lock on the list of threads. If a finalizer releases the
-    # GIL, a thread that starts or exits then waits for that lock with the GIL held, which deadlocks the process.
-    if sys.version_info >= (3, 12) or not gc.isenabled():
-        return sys._current_frames()
-    gc.disable()
-    try:
-        return sys._current_frames()
-    finally:
-        gc.enable()
+    return sys._current_frames()
 
 
 def thread_frame(thread_id: int) -> FrameType | None:

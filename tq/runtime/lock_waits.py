@@ -91,11 +91,9 @@ def _classify(frame: FrameType) -> LockWait | None:
 def _called_method(frame: FrameType) -> str | None:
     """Return the name of the function or method that the frame's current instruction calls, if it is known."""
     *earlier, current = [step for step in dis.get_instructions(frame.f_code) if step.offset <= max(0, frame.f_lasti)]
-    if current.opname == "BEFORE_WITH":
-        return "__enter__"
     if "CALL" not in current.opname or current.positions is None:
         return None
-    if earlier[-1].opname == "LOAD_SPECIAL":  # Python 3.14 enters a `with` block with an ordinary call.
+    if earlier[-1].opname == "LOAD_SPECIAL":  # Python enters a `with` block with an ordinary call.
         return earlier[-1].argrepr
     # Of the instructions that load a name, the callee's is the last one whose source starts where the call does.
     start = current.positions.lineno, current.positions.col_offset

@@ -45,7 +45,6 @@ CAPABILITIES: Final = (
     asyncio_tasks.ANYIO_SCOPES,
     asyncio_tasks.WAITERS,
     asyncio_tasks.AWAITED_FUTURES,
-    asyncio_tasks.TASK_VARIABLES,
     asyncio_tasks.RETRIEVAL,
     asyncio_timers.TIMER_HEAP,
     asyncio_timers.SLEEPS,

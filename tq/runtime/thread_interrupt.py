@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ctypes
 import logging
-import sys
 import threading
 from typing import Final
 
@@ -34,10 +33,6 @@ def raise_in_thread(thread_id: int, exception: type[BaseException]) -> None:
 def cancel_exception(thread_id: int) -> None:
     """Withdraw the thread's pending exception, if it has not been raised yet. This needs ``INJECTION``."""
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread_id), None)
-    if sys.version_info < (3, 13):
-        # These versions leave a flag set. The interpreter then checks it on every call, and loops forever on the first
-        # call that a debugger or coverage traces. Raising an exception in any thread clears it.
-        _raise_and_catch()
 
 
 def is_in_critical_section(thread_id: int) -> bool:

@@ -207,7 +207,7 @@ class FaultInjector:
             if host.node is not None and host.node.is_leader and not host.is_paused:
                 try:
                     host.node.transfer_leadership()
-                except (NotLeader, Backpressure, InvalidRequest):
+                except NotLeader, Backpressure, InvalidRequest:
                     return False
                 # Run the node immediately, so that it acts on the request.
                 host.wake_ms = self.cluster.now_ms

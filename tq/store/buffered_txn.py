@@ -30,7 +30,7 @@ SORTED_ROWS_MAX: Final = 4_096
 """The same for KEYS. An insertion into the sorted keys takes linear time."""
 
 _UNKNOWN: Final = b"\xff" * (KEY_BYTES_MAX + 1)  # It follows every key.
-_KEYS, _READY = Table.KEYS, Table.READY  # Reading a member from its enum is slow in Python 3.11.
+_KEYS, _READY = Table.KEYS, Table.READY  # Reading a member from its enum is slower.
 
 
 class BufferedTxn:

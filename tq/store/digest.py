@@ -56,7 +56,7 @@ def state_rows(txn: ReadTxn, table: Table) -> Iterator[list[Pair]]:
     start = b""
     while rows := txn.scan(table, start, None, limit):
         keys = [row[0] for row in rows]
-        if keys[0] < start or not all(map(lt, keys, keys[1:])):
+        if keys[0] < start or not all(map(lt, keys, keys[1:], strict=False)):
             raise DataDamaged(
                 f"the store is corrupt: the keys of table {table.name} are out of order. Use another copy of the data"
             )

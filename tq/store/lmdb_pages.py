@@ -144,7 +144,7 @@ class Pages:
             if not page.is_leaf:
                 keys[0] = low  # A search ignores a branch's first key.
             ends = [*keys[1:], high]
-            if keys[0] < low or not all(map(lt, keys, ends)):
+            if keys[0] < low or not all(map(lt, keys, ends, strict=False)):
                 raise CorruptPage(f"the keys in page {number} are out of order")
             if not page.is_leaf:
                 children = reversed(list(zip(offsets, keys, ends, strict=True)))

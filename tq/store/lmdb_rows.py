@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, repeat
 from operator import add
 from struct import Struct
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import lmdb
 from crc32c import crc32c
@@ -23,7 +23,7 @@ from tq.store.store import STORE_FORMAT, STORE_FORMAT_KEY
 from tq.store.tables import Table
 from tq.store.txn import Pair
 
-Database: TypeAlias = Any  # The lmdb package has no public name for the type of a table's handle.
+type Database = Any  # The lmdb package has no public name for the type of a table's handle.
 
 VALID_CRC: Final = 0x48674BC7
 """The CRC-32C of any data that is followed by its own CRC-32C."""
@@ -61,8 +61,8 @@ def read_meta(txn: lmdb.Transaction[bytes], meta: Database, key: bytes) -> bytes
 
 def append_checksums(table: Table, keys: Sequence[bytes], values: Sequence[bytes]) -> list[bytes]:
     """Return the values as format 2 stores them."""
-    checksums = map(crc32c, map(add, keys, values), repeat(int(table)))
-    stored: list[bytes] = list(map(add, values, map(pack_checksum, checksums)))
+    checksums = map(crc32c, map(add, keys, values, strict=False), repeat(int(table)))
+    stored: list[bytes] = list(map(add, values, map(pack_checksum, checksums), strict=False))
     if table is Table.META and STORE_FORMAT_KEY in keys:
         stored[keys.index(STORE_FORMAT_KEY)] = FORMAT_ROW[1]
     return stored

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -16,8 +16,6 @@ if TYPE_CHECKING:
 
     from tq.testing import Cluster, Inline, MemoryBroker
     from tq.testing.simulation import Simulation
-
-S = TypeVar("S", bound="Simulation")
 
 
 @pytest.fixture
@@ -77,7 +75,7 @@ def tq_cluster(
         yield nodes
 
 
-def _run_simulation(request: pytest.FixtureRequest, manager: AbstractContextManager[S]) -> Iterator[S]:
+def _run_simulation[S: "Simulation"](request: pytest.FixtureRequest, manager: AbstractContextManager[S]) -> Iterator[S]:
     """Enter a simulation, add its seed to the test report, and skip its final checks if the test has failed."""
     failures_before = request.session.testsfailed
     with manager as simulation:

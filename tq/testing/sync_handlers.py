@@ -181,7 +181,7 @@ class SyncHandlers:
             try:
                 return function(payload, context)
             # tq raises these itself, so they are not the handler's own errors.
-            except (Stopped, LimitsMissing):
+            except Stopped, LimitsMissing:
                 raise
             except BaseException as error:
                 errors.append((id, error))

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import TypeAlias
 
-Seconds: TypeAlias = float | timedelta
+type Seconds = float | timedelta
 
 
 def as_seconds(duration: Seconds) -> float:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import anyio
 import attrs
@@ -16,7 +16,6 @@ from tq.observability.diagnostics import list_problems
 from tq.observability.node_diagnostics import Problem
 from tq.web.request_context import RequestContext
 
-T = TypeVar("T")
 LEADER_TIMEOUT_S: Final = 1.5
 """How long to wait for data that only the leader has. Pages are rendered without that data after this time."""
 
@@ -56,11 +55,11 @@ async def fetch_overview(context: RequestContext) -> Overview:
     return await context.cache.get_or_fetch("overview", fetch)
 
 
-async def fetch_or_none(request: Awaitable[T]) -> T | None:
+async def fetch_or_none[T](request: Awaitable[T]) -> T | None:
     """Return the request's result, or None if it fails. Authentication and permission errors are still raised."""
     try:
         return await request
-    except (PermissionDenied, Unauthenticated):
+    except PermissionDenied, Unauthenticated:
         raise
     except TqError:
         return None

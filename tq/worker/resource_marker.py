@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import annotationlib
 import inspect
-import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
@@ -58,7 +58,7 @@ def requested_resources(function: Callable[..., Any]) -> dict[str, str]:
     """Return the resources that a function requests, as a mapping from parameter name to resource name."""
     try:
         parameters = _signature(function).parameters
-    except (TypeError, ValueError):  # Some built-in callables have no signature.
+    except TypeError, ValueError:  # Some built-in callables have no signature.
         return {}
     return {
         name: parameter.default.tq_name or name
@@ -68,16 +68,8 @@ def requested_resources(function: Callable[..., Any]) -> dict[str, str]:
 
 
 def _signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Return the function's signature without evaluating its annotations.
-
-    Since Python 3.14, annotations are evaluated on access, which fails for names that are imported only for type
-    checkers.
-    """
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        return inspect.signature(function, annotation_format=annotationlib.Format.STRING)
-    return inspect.signature(function)
+    """Return the function's signature without evaluating its annotations, which may name missing imports."""
+    return inspect.signature(function, annotation_format=annotationlib.Format.STRING)
 
 
 class LazyFactory:

@@ -1,4 +1,4 @@
-// Submits a task to Python workers, and handles another for them, through tq's HTTP API. It needs Node.js 18 or later.
+// Submits a task to Python workers, and handles another for them, through tq's HTTP API. It needs Node.js 26 or later.
 //
 //   node words.mjs submit TENANT NAME CONTENT
 //   node words.mjs work

@@ -61,7 +61,7 @@ class WebServer:
         """Return whether a GET request for ``path`` succeeds."""
         try:
             return self.request("GET", path).status == 200
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
 
     def submit(self, type: str, queue: str, **fields: Any) -> str:

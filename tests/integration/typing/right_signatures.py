@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, ParamSpec, TypeVar, assert_type
+from typing import Any, assert_type
 
 from tq import App, Workflow, resource, step
 from tq.app.durable.step import Step
 
-P = ParamSpec("P")
-R = TypeVar("R")
 app = App()
 
 
-def timed(function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+def timed[**P, R](function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
     return function
 
 

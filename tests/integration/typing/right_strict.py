@@ -3,9 +3,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
-
-from typing_extensions import TypeAliasType
+from typing import Literal, TypeAliasType
 
 from tq import App, Promise, Signal, step
 

@@ -33,7 +33,7 @@ def run_mypy() -> ErrorCodes:
         "-m",
         "mypy",
         "--strict",
-        "--python-version=3.11",
+        "--python-version=3.15",
         "--no-error-summary",
         "--hide-error-context",
     ]
@@ -60,7 +60,7 @@ def run_pyright(tmp_path: Path) -> ErrorCodes:
     for path in FILES:
         shutil.copy(path, tmp_path)
     config = tmp_path / "pyrightconfig.json"
-    config.write_text(json.dumps({"typeCheckingMode": "standard", "pythonVersion": "3.11", "extraPaths": [str(ROOT)]}))
+    config.write_text(json.dumps({"typeCheckingMode": "standard", "pythonVersion": "3.15", "extraPaths": [str(ROOT)]}))
     done = subprocess.run(
         [sys.executable, "-m", "pyright", "--outputjson", "--pythonpath", sys.executable, "-p", str(config)],
         cwd=tmp_path,

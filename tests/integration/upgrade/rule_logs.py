@@ -118,7 +118,7 @@ def _minimize(log: Log, gate: Gate) -> Log:
     return keep(_reduce(positions, lambda kept: is_witness(keep(kept), gate)))
 
 
-def _reduce(items: Sequence[_T], is_enough: Callable[[list[_T]], bool]) -> list[_T]:
+def _reduce[T](items: Sequence[_T], is_enough: Callable[[list[_T]], bool]) -> list[_T]:
     """Remove ever smaller runs of items, as long as the rest is enough."""
     kept, size = list(items), len(items)
     while size := size // 2:

@@ -62,7 +62,7 @@ def collect_python(location: str, obj: Any) -> None:
 def collect_call(location: str, call: Any) -> None:
     try:
         parameters = list(inspect.signature(call).parameters.values())
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return
     offered[f"{location}()"].add("async def" if inspect.iscoroutinefunction(call) else "def")
     for position, parameter in enumerate(parameters):

@@ -286,7 +286,7 @@ class SimGroup(EventLoop):
     def _propose_change(self, leader: str, change: Callable[[Node], tuple[int, int]]) -> None:
         try:
             term, index = change(self.node(leader))
-        except (NotLeader, Backpressure, InvalidRequest):
+        except NotLeader, Backpressure, InvalidRequest:
             return
         self.requests.on_proposal(term, index, b"")
         self.members[leader].wake_ms = self.now_ms

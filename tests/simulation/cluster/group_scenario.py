@@ -113,7 +113,7 @@ class GroupScenario:
                     data = b"%d " % self._proposed + bytes(self.random.below(PAYLOAD_BYTES_MAX))
                     try:
                         self.group.propose(member.name, data)
-                    except (NotLeader, Backpressure):
+                    except NotLeader, Backpressure:
                         break
 
     def _read(self) -> None:
@@ -143,7 +143,7 @@ class GroupScenario:
             return
         try:
             self.group.change_voters(name, voters)
-        except (Backpressure, InvalidRequest):
+        except Backpressure, InvalidRequest:
             return
         self._log_action(f"voters {voters}")
 

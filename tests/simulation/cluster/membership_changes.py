@@ -24,7 +24,7 @@ def change(cluster: SimCluster, kind: str, name: str, **arguments: Any) -> Any:
                 .call(m.ChangeCluster, kind, {"node": name, **arguments})
                 .answer
             )
-        except (NotLeader, Backpressure):
+        except NotLeader, Backpressure:
             cluster.run(100)
     pytest.fail("never answered")
 

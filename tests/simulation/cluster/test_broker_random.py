@@ -230,7 +230,7 @@ def _is_detected(seeds: int) -> bool:
     for seed in range(seeds):
         try:
             run_seed(seed, 300)
-        except (AssertionError, DataDamaged):  # Other errors can mean that the mutation no longer fits the code.
+        except AssertionError, DataDamaged:  # Other errors can mean that the mutation no longer fits the code.
             return True
     return False
 

@@ -75,6 +75,6 @@ def test_checks_detect_data_lost_by_skipped_syncs() -> None:
         host.disk.skip_syncs_when(None)
         try:
             recover(host, step)
-        except (AssertionError, DataDamaged):
+        except AssertionError, DataDamaged:
             violations += 1
     assert violations > 20

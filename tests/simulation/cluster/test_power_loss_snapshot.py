@@ -162,7 +162,7 @@ def test_two_power_losses_during_installation() -> None:
                 brokers.start(behind)
             brokers.submit(1)
             brokers.run_until(lambda: installed(brokers, behind) == 1, "installed", within_ms=3_000)  # noqa: B023
-        except (PowerLoss, AssertionError):
+        except PowerLoss, AssertionError:
             brokers.lose_power(behind)
         member.disk.stop_at(None)
         restart_until_running(brokers, behind, 0) if member.node is None else None

@@ -52,7 +52,7 @@ def check_row(name: str, event_name: str, choices: list[dict[str, Any]], seed: i
             case.first_error, case.is_blocked = event.first_error, event.is_blocked
             try:
                 next(check := guarantee.check(case))
-            except (InvalidRequest, ConfigError):
+            except InvalidRequest, ConfigError:
                 assert case.options != Options(**guarantee.options), "the check itself is invalid"
             else:
                 checks[case] = check

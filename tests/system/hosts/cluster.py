@@ -158,7 +158,7 @@ def ask(host: Host, path: str, key: str = "", *, port: int = METRICS, timeout: f
             connection.request("GET", path, headers={"Authorization": f"Bearer {key}"} if key else {})
             response = connection.getresponse()
             return response.status, json.load(response)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return 0, {}
         finally:
             connection.close()

@@ -15,7 +15,7 @@ CHECK_OPTIMIZED = """
 import sys, sysconfig
 config = sysconfig.get_config_var
 is_optimized = "--enable-optimizations" in (config("CONFIG_ARGS") or "") or not config("PGO_PROF_USE_FLAG")  # Debian's
-sys.exit(not (is_optimized and sys.version_info >= (3, 11)))
+sys.exit(not (is_optimized and sys.version_info >= (3, 15)))
 """
 
 

@@ -34,7 +34,7 @@ def format_medians(results: Results, columns: Mapping[str, str], name_heading: s
     yield from format_heading([name_heading, *columns])
     for name, rounds in results.items():
         medians = [statistics.median(column) for column in zip(*rounds, strict=True)]
-        yield format_row([name, *map(format, medians, columns.values())])
+        yield format_row([name, *map(format, medians, columns.values(), strict=False)])
 
 
 def format_ratios(results: Results, pairs: Sequence[tuple[str, str]], headings: Sequence[str]) -> Iterator[str]:
@@ -42,7 +42,7 @@ def format_ratios(results: Results, pairs: Sequence[tuple[str, str]], headings: 
     yield from format_heading(["Ratio: median (range)", *headings])
     for ours, theirs in pairs:
         our_columns, their_columns = zip(*results[ours], strict=True), zip(*results[theirs], strict=True)
-        yield format_row([f"{ours} ÷ {theirs}", *map(format_ratio, our_columns, their_columns)])
+        yield format_row([f"{ours} ÷ {theirs}", *map(format_ratio, our_columns, their_columns, strict=False)])
 
 
 def format_by_measurement(results: Results, rows: Mapping[str, str]) -> Iterator[str]:

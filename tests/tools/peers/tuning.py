@@ -23,7 +23,7 @@ class Tuning(Generic[Setting]):
     unit: str
 
 
-def tune(
+def tune[Setting: (str, int)](
     name: str, settings: Sequence[Setting], measure_rate: Callable[[Setting], float], unit: str = ""
 ) -> Tuning[Setting]:
     """Measure each setting once."""

@@ -15,7 +15,7 @@ DOWNLOADED_PYTHONS = ROOT / "build" / "pythons"
 
 
 def supported_pythons() -> list[str]:
-    """Return the Python versions that the classifiers in pyproject.toml list, such as "3.11"."""
+    """Return the Python versions that the classifiers in pyproject.toml list, such as "3.15"."""
     classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["classifiers"]
     return re.findall(r"Programming Language :: Python :: (3\.\d+)", "\n".join(classifiers))
 

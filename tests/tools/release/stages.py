@@ -21,7 +21,7 @@ WORKER_TESTS = (
     *(f"tests/unit/{name}/" for name in ("app", "runtime", "testing", "worker")),
     *(f"tests/integration/cluster/{name}/" for name in ("embedded", "tasks", "workers")),
 )
-HOST_PYTHONS = ("3.14", "3.11")
+HOST_PYTHONS = ("3.15",)
 """The oldest version, and one in which ``multiprocessing`` no longer forks."""
 EMBEDDED_GUIDE = "docs/guides/embedded.md"
 DOCUMENTS = (".md", "docs/reference/capacity.svg")

@@ -43,7 +43,7 @@ class Answers:
                 client.complete(promise, json.dumps(text).encode(), content_type=JSON)
             else:
                 complete(text)
-        except (Conflict, InvalidState):
+        except Conflict, InvalidState:
             self._ledger.write("refused", promise=promise, text=text)
         except TqError:
             pass  # The outcome is unknown.

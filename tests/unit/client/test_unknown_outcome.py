@@ -119,5 +119,5 @@ def test_items_of_a_submission(is_atomic: bool, items: list[Any], outcomes: list
 def test_items_of_a_change() -> None:
     rig, call, rid = resend(lambda rid: m.CancelTask(rid, IDS, 0))
     rig.reply(m.CancelReply(rid, 1, [[None, errors.to_wire(errors.NotFound("no"))], [1, None]]))
-    missing, changed = map(Changed.of, IDS, call.reply.items)
+    missing, changed = map(Changed.of, IDS, call.reply.items, strict=False)
     assert (missing.error.detail, changed.error) == ({"sent": True, "ids": [FIRST_ID]}, None)

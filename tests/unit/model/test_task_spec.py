@@ -263,7 +263,7 @@ def test_random_bytes_parse_or_raise_a_typed_error(raw: bytes, begin: bytes) -> 
 def _parse_or_typed(raw: bytes) -> None:
     try:
         task = parse(raw)
-    except (InvalidRequest, PayloadTooLarge, Unsupported):
+    except InvalidRequest, PayloadTooLarge, Unsupported:
         return
     assert parse(encode(task)) == task
 
@@ -285,7 +285,7 @@ def expected_plain(raws: list[bytes]) -> Any:
     """Return the result that ``parse_plain`` must have, derived from ``parse``."""
     try:
         tasks = [parse(raw) for raw in raws]
-    except (InvalidRequest, PayloadTooLarge, Unsupported):
+    except InvalidRequest, PayloadTooLarge, Unsupported:
         return None
     for raw, task in zip(raws, tasks, strict=True):
         if raw[:1] not in (b"\x83", b"\x84", b"\x85") and not is_only_json(raw, task):

@@ -83,7 +83,6 @@ async def in_task_group():
     ("capability", "runtime", "wait"),
     [
         (asyncio_tasks.AWAITED_FUTURES, "asyncio", in_gather),
-        (asyncio_tasks.TASK_VARIABLES, "asyncio", in_gather),
         (coroutine_stacks.JOINS, "asyncio", in_task_group),
         (coroutine_stacks.COROUTINE_STACKS, "trio", in_task_group),
     ],

@@ -158,7 +158,7 @@ def create_grant(
     return [spec, attempt, crashes, number if fence is None else fence, LEASE_MS, timeout_ms, deadline_ms]
 
 
-def only_message(messages: list[m.Message], kind: type[T]) -> T:
+def only_message[T: m.Message](messages: list[m.Message], kind: type[T]) -> T:
     """Return the only message of this kind."""
     (match,) = [message for message in messages if isinstance(message, kind)]
     return match

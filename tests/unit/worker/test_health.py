@@ -136,7 +136,6 @@ with isolate_new_threads(), ThreadPoolExecutor(1) as pool:
 """
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="older threads never inherit a context")
 def test_thread_inherits_no_variables_from_its_handler():
     environment = {**os.environ, "PYTHON_THREAD_INHERIT_CONTEXT": "1"}
     output = subprocess.check_output([sys.executable, "-c", SHARED_POOL], env=environment, text=True)

@@ -18,11 +18,6 @@ def set_and_close():
     asyncio.set_event_loop(asyncio.new_event_loop())
     asyncio.get_event_loop().close()
 
-if sys.version_info < (3, 14):
-    create(run)
-    create(set_and_close)
-    assert not asyncio.get_event_loop().is_closed()
-
 asyncio.set_event_loop(None)
 loop = asyncio.new_event_loop()
 for factory in (lambda: asyncio.set_event_loop(loop), run, set_and_close):

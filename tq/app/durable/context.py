@@ -6,7 +6,7 @@ from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from functools import partial
 from types import FrameType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from tq import limits
 from tq.app.wrong_calls import misplaced_call_error
@@ -19,8 +19,6 @@ from tq.worker.durable.branches import CURRENT_STEP
 
 if TYPE_CHECKING:
     from tq.worker.durable.step_log import StepLog
-
-T = TypeVar("T")
 
 
 def context_outside_step() -> AttemptContext | None:
@@ -77,7 +75,7 @@ def to_timeout_ms(timeout: Seconds | None) -> int | None:
     return None if timeout is None else min(to_ms("timeout", timeout), limits.DURATION_MS_MAX)
 
 
-def require_await(name: str, caller: FrameType, coroutine: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+def require_await[T](name: str, caller: FrameType, coroutine: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
     """Return the coroutine of the function ``name``, or raise ``InvalidState`` if ``caller`` is about to discard it.
 
     If that is uncertain, and the coroutine is then discarded, the attempt fails before it runs another step.

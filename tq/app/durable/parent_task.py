@@ -5,24 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from tq.app.effects import Effect
 from tq.client.parent_task import FIND_ORIGIN, PARENT_TASK
 from tq.worker.context import AttemptContext
 
-T = TypeVar("T")
-V = TypeVar("V")
 
-
-def as_parent(context: AttemptContext | None, effect: Effect[T]) -> Effect[T]:
+def as_parent[T](context: AttemptContext | None, effect: Effect[T]) -> Effect[T]:
     """Return an effect whose submissions name the task as their parent, if the task has a step history."""
     if context is None or context.step_log is None:
         return effect
     return _with_variable(PARENT_TASK, context.id_bytes, effect)
 
 
-def retrying_children(context: AttemptContext, effect: Effect[T]) -> Effect[T]:
+def retrying_children[T](context: AttemptContext, effect: Effect[T]) -> Effect[T]:
     """Return an effect that retries on the task's behalf. A worker's API key suffices for the task's own children."""
 
     def find_origin(id: bytes) -> list[Any]:
@@ -32,7 +29,7 @@ def retrying_children(context: AttemptContext, effect: Effect[T]) -> Effect[T]:
     return _with_variable(FIND_ORIGIN, find_origin, effect)
 
 
-def _with_variable(variable: ContextVar[V], value: V, effect: Effect[T]) -> Effect[T]:
+def _with_variable[V, T](variable: ContextVar[V], value: V, effect: Effect[T]) -> Effect[T]:
     @contextmanager
     def naming_parent() -> Iterator[None]:
         token = variable.set(value)

@@ -169,7 +169,7 @@ def _sleep_key(for_ms: int | None, previous_key: bytes) -> bytes:
 class _CompletedAwaitable:
     """An awaitable that finishes immediately, so that a ``def`` function can ignore what ``sleep`` returns."""
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         # The unreachable `yield` makes this method a generator, as `await` requires.
         return
         yield

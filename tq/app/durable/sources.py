@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from tq.app.durable.effects import pause
 from tq.app.effects import Effects, client_call
@@ -16,7 +16,6 @@ from tq.client.sync_client import Client
 from tq.errors import BrokerUnavailable, NotFound, WaitTimeout
 from tq.worker.durable.step_log import StepLog
 
-T = TypeVar("T")
 OUTAGE_PAUSE_S: Final = 0.25
 
 
@@ -73,7 +72,7 @@ class TaskSource:
         return round((self.info.ended_at or 0) * 1000)
 
 
-def retry_during_outages(step_log: StepLog, request: Callable[[], Effects[T]]) -> Effects[T]:
+def retry_during_outages[T](step_log: StepLog, request: Callable[[], Effects[T]]) -> Effects[T]:
     """Perform an idempotent request, and repeat it for as long as no broker responds.
 
     Between tries, ``check_open`` raises if the task has been cancelled or is stopping, which ends the loop.

@@ -177,7 +177,7 @@ def _is_same(original: Any, value: Any) -> bool:
     if cls is not type(value):
         return False
     if cls in (list, deque) or issubclass(cls, tuple):
-        return len(original) == len(value) and all(map(_is_same, original, value))
+        return len(original) == len(value) and all(map(_is_same, original, value, strict=False))
     if cls not in _MAPPINGS:
         if (fields := _read_fields(original)) is None:
             return (original == value) is True

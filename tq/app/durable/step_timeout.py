@@ -41,8 +41,7 @@ async def await_with_timeout(function: Callable[[], Awaitable[Any]], name: str, 
             return await function()
         raise _timeout_error(name, timeout_ms)
     asyncio = sys.modules["asyncio"]
-    timeout, task = asyncio.timeout(timeout_ms / 1000), asyncio.current_task()
-    earlier_cancellations = task.cancelling()
+    timeout = asyncio.timeout(timeout_ms / 1000)
     try:
         async with timeout:
             return await function()
@@ -50,12 +49,6 @@ async def await_with_timeout(function: Callable[[], Awaitable[Any]], name: str, 
         # Unless this timeout has expired, the function raised the TimeoutError itself, so it propagates unchanged.
         if timeout.expired():
             raise _timeout_error(name, timeout_ms) from error.__cause__
-        raise
-    except asyncio.CancelledError as error:
-        # Before Python 3.11.3, a timeout raises CancelledError if the task was cancelled earlier, as in cleanup code.
-        # That would be recorded as a cancellation, which no replay could repeat.
-        if timeout.expired() and task.cancelling() <= earlier_cancellations:
-            raise _timeout_error(name, timeout_ms) from error
         raise
 
 

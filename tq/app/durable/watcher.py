@@ -23,7 +23,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from itertools import count
-from typing import Final, TypeVar
+from typing import Final
 
 from tq.app.durable.effects import Alarm
 from tq.app.durable.sources import OUTAGE_PAUSE_S, Source, TaskSource
@@ -40,14 +40,13 @@ from tq.worker.durable.loop_timers import has_scope_deadline
 from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.suspension import ActiveWait
 
-T = TypeVar("T")
 POLL_MS_MIN: Final = 25
 POLL_MS_MAX: Final = 1_000
 SCAN_MS_MIN: Final = 5  # The shortest pause between two reads of all sources.
 SOURCES_PER_SCAN_MS: Final = 20  # That pause grows with the number of sources, which bounds the cost per second.
 
 
-def watch(
+def watch[T](
     operation: DurableOperation,
     sources: Sequence[Source],
     until_ms: int | None,

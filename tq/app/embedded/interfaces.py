@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar
 
 from tq.app.definition import Definition
 from tq.app.embedded.app_state import EmbeddingState
@@ -21,8 +21,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 # Each framework has its own types for the arguments, so narrower ones would reject some of their applications.
-WsgiApplication: TypeAlias = Callable[[Any, Any], Iterable[bytes]]
-AsgiApplication: TypeAlias = Callable[[Any, Any, Any], Awaitable[None]]
+type WsgiApplication = Callable[[Any, Any], Iterable[bytes]]
+type AsgiApplication = Callable[[Any, Any, Any], Awaitable[None]]
 
 
 class OutboxRelay(Protocol):

@@ -24,7 +24,7 @@ def hash_code(function: Callable[..., Any]) -> str:
 def _collect(name: str, function: Any, parts: dict[str, str]) -> None:
     try:
         node = ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
-    except (OSError, TypeError, SyntaxError):  # It has no source of its own.
+    except OSError, TypeError, SyntaxError:  # It has no source of its own.
         return
     if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
         return

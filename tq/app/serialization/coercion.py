@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tq.app.serialization.codecs import Codec, ConverterCache, Hints
 from tq.app.serialization.converters import Converter, UntypedConverter
@@ -20,7 +20,6 @@ from tq.app.serialization.json_values import ConversionError, call_converter
 from tq.app.serialization.library_values import coerce_dict
 from tq.errors import InvalidRequest
 
-T = TypeVar("T")
 Standardize = Callable[[Any, Any], Any]
 _CONVERTERS: Final = ConverterCache()
 
@@ -35,7 +34,7 @@ def standardize(value: Any, hint: Any, may_replace_untyped: MayReplace = is_subc
     may_replace = may_replace_untyped if hint is Any else is_any
     try:
         return call_converter(partial(to_equal_standard, may_replace=may_replace), value)
-    except (ConversionError, RecursionError):  # The caller reports why the original value was rejected.
+    except ConversionError, RecursionError:  # The caller reports why the original value was rejected.
         return value
 
 
@@ -49,7 +48,7 @@ def encode_coercing(codec: Codec, value: Any, hint: Any) -> tuple[str, bytes]:
     return call_coercing(codec.encode, value, hint)[1]
 
 
-def call_coercing(
+def call_coercing[T](
     function: Callable[[Any, Any], T], value: Any, hint: Any, standardize: Standardize | None = standardize
 ) -> tuple[Any, T]:
     """Call ``function(value, hint)``, and again with a coerced or standardized value if it raises ``InvalidRequest``.
@@ -70,7 +69,7 @@ def call_coercing(
             return _call_standardized(function, standard, hint, rejection)
 
 
-def _call_standardized(
+def _call_standardized[T](
     function: Callable[[Any, Any], T], standard: Any, hint: Any, rejection: InvalidRequest
 ) -> tuple[Any, T]:
     try:
@@ -86,7 +85,7 @@ def coerce(value: Any, hint: Any) -> Any:
         return coerce_dict(value, value, (coerce(item, hint.get(name, Any)) for name, item in value.items()))
     try:
         return call_converter(_converter_for(hint).coerce, value)
-    except (ConversionError, RecursionError):  # The caller reports why the original value was rejected.
+    except ConversionError, RecursionError:  # The caller reports why the original value was rejected.
         return value
 
 

@@ -148,7 +148,7 @@ def _is_used(data: dict[str, Any], key: str, value: Any) -> bool:
         return False
     try:
         return bool(load_model(value.__class__, {name: item for name, item in data.items() if name != key}) != value)
-    except (ValueError, LookupError):
+    except ValueError, LookupError:
         return True
 
 

@@ -92,7 +92,7 @@ def _find_equal(value: Any) -> Any:
         return bytes(value) if value.itemsize == value.ndim == 1 else value
     try:
         return next((each for each in _build_candidates(value) if (value == each) is True), value)
-    except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError):  # It only resembles that class.
+    except ArithmeticError, AttributeError, LookupError, TypeError, ValueError:  # It only resembles that class.
         return value
 
 

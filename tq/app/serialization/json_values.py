@@ -52,7 +52,7 @@ def call_converter(convert: Callable[[Any], Any], value: Any) -> Any:
     """Call ``convert(value)``, and turn any exception from a user's class into a ``ConversionError``."""
     try:
         return convert(value)
-    except (ConversionError, RecursionError):
+    except ConversionError, RecursionError:
         raise
     except Exception as error:
         raise ConversionError(f"{type(error).__name__}: {error}") from error

@@ -37,7 +37,7 @@ def to_standard(value: Any) -> Any:
 def coerce_collection(original: Any, new_items: Iterable[Any]) -> Any:
     """Return a collection like ``original`` with the new items, unless a set would merge some of them."""
     items = list(new_items)
-    if all(map(is_, original, items)) or find_loss(original):
+    if all(map(is_, original, items, strict=False)) or find_loss(original):
         return original
     cls = frozenset if isinstance(original, Set) and not isinstance(original, set) else type(original)
     coerced = getattr(cls, "_make", cls)(items)  # A named tuple is built with `_make`.
@@ -47,7 +47,9 @@ def coerce_collection(original: Any, new_items: Iterable[Any]) -> Any:
 def coerce_dict(original: Mapping[Any, Any], new_keys: Iterable[Any], new_values: Iterable[Any]) -> Any:
     """Return a dict with the new keys and values, unless it would lose some of the entries."""
     coerced = dict(zip(new_keys, new_values, strict=True))
-    is_unchanged = all(map(is_, original, coerced)) and all(map(is_, original.values(), coerced.values()))
+    is_unchanged = all(map(is_, original, coerced, strict=False)) and all(
+        map(is_, original.values(), coerced.values(), strict=False)
+    )
     if is_unchanged or len(coerced) != len(original) or find_loss(original):
         return original
     return coerced

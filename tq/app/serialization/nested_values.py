@@ -32,7 +32,7 @@ def differ_in_class(first: Any, second: Any) -> bool:
     if isinstance(first, Mapping) and isinstance(second, Mapping):
         return any(differ_in_class(item, second[key]) for key, item in first.items() if key in second)
     if isinstance(first, (list, tuple)) and isinstance(second, (list, tuple)):
-        return any(map(differ_in_class, first, second))
+        return any(map(differ_in_class, first, second, strict=False))
     if not all(is_model(cls) or field_names(cls) is not None for cls in (first.__class__, second.__class__)):
         return False
     are_related = isinstance(first, second.__class__) or isinstance(second, first.__class__)

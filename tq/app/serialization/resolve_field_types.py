@@ -129,7 +129,7 @@ def is_type_checking_only(module: ModuleType, name: str) -> bool:
     """Return whether a module defines ``name`` only under ``if TYPE_CHECKING``, so that it never exists at run time."""
     try:
         source = inspect.getsource(module) + "\n"
-    except (OSError, TypeError):  # The source is unavailable, as in an interactive session.
+    except OSError, TypeError:  # The source is unavailable, as in an interactive session.
         return False
     pattern = re.escape(name)
     # This matches a line that defines the name: a class statement, an assignment or an import.

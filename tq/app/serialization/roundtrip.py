@@ -144,7 +144,7 @@ def _compare_fields(names: list[str], original: Any, restored: Any) -> Problem |
 def _compare_items(original: list[Any] | tuple[Any, ...], restored: list[Any] | tuple[Any, ...]) -> Problem | None:
     if len(original) != len(restored):
         return Problem("", f"{len(original)} items would be deserialized as {len(restored)}")
-    if all(map(is_, original, restored)):
+    if all(map(is_, original, restored, strict=False)):
         return None
     for index, (item, restored_item) in enumerate(zip(original, restored, strict=True)):
         problem = find_difference(item, restored_item)
@@ -158,7 +158,9 @@ def _compare_entries(original: Mapping[Any, Any], restored: Mapping[Any, Any]) -
     if len(original) != len(restored):
         advice = "If a key is repeated, send a dict with a list of values for each key"
         return Problem("", f"{len(original)} entries would be deserialized as {len(restored)}. {advice}")
-    if all(map(is_, original, restored)) and all(map(is_, original.values(), restored.values())):
+    if all(map(is_, original, restored, strict=False)) and all(
+        map(is_, original.values(), restored.values(), strict=False)
+    ):
         return None
     for (key, item), (restored_key, restored_item) in zip(original.items(), restored.items(), strict=True):
         if find_difference(key, restored_key) is not None:

@@ -23,7 +23,7 @@ def find_change(original: Any, restored: Any) -> Problem | None:
     try:
         if is_unchanged(original, restored):
             return None
-    except (AttributeError, KeyError):  # A field was never assigned.
+    except AttributeError, KeyError:  # A field was never assigned.
         pass
     return find_difference(original, restored)
 
@@ -52,7 +52,7 @@ def is_unchanged(original: Any, restored: Any) -> bool:
             or is_unchanged(original.__pydantic_private__, restored.__pydantic_private__)
         )
     if cls is list or cls is tuple:
-        return len(original) == len(restored) and all(map(is_unchanged, original, restored))
+        return len(original) == len(restored) and all(map(is_unchanged, original, restored, strict=False))
     if cls is set or cls is frozenset:
         classes = {*map(type, original), *map(type, restored)}
         if len(classes) == 1 and classes <= _SAME_IF_EQUAL:  # With two classes, 1 could have become True.
@@ -68,8 +68,8 @@ def is_unchanged(original: Any, restored: Any) -> bool:
     if cls is dict:
         return (
             len(original) == len(restored)
-            and all(map(is_unchanged, original, restored))
-            and all(map(is_unchanged, original.values(), restored.values()))
+            and all(map(is_unchanged, original, restored, strict=False))
+            and all(map(is_unchanged, original.values(), restored.values(), strict=False))
         )
     if layout.fields and not layout.is_model:
         for name in layout.fields:

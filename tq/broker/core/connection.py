@@ -228,7 +228,7 @@ class Connection:
             data = self._next_write()
             try:
                 sent = self._sink.send(data)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 sent = 0
             except OSError:
                 self.close()

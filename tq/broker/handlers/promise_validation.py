@@ -47,7 +47,7 @@ def check_promise_value(txn: ReadTxn, id: bytes, content_type: str, data: bytes)
     try:
         value = json.loads(data)
         expected = find_violation(json.loads(schema), value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return
     if expected is not None:
         raise InvalidRequest.of("the answer", value, f"must be {expected}")

@@ -71,7 +71,7 @@ class LeaseHolders:
             self._propose(
                 release_command(session, held, outcome), len(held), len(held) * ITEM_BYTES, lambda _result, _index: None
             )
-        except (NotLeader, Backpressure):
+        except NotLeader, Backpressure:
             return
 
     def _on_connection_closed(self, session: bytes, requester: Requester) -> None:

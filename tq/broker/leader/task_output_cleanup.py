@@ -28,5 +28,5 @@ def remove_purged_lines(txn: ReadTxn, ids: list[bytes], propose: Propose) -> Non
         batch = items[start : start + limits.BATCH_TASKS_MAX]
         try:
             propose(KeyValuesUpdate(batch), len(batch), len(batch) * ITEM_BYTES, lambda _result, _index: None)
-        except (Backpressure, NotLeader):
+        except Backpressure, NotLeader:
             return  # The lines expire eventually anyway.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from tq import limits
 from tq.broker.replica.entry_failure import EntryFailed, apply_entry
@@ -18,8 +17,6 @@ from tq.statemachine.log_formats import OLDEST_LIVE
 from tq.store.lmdb_store import LmdbStore
 from tq.store.store import STORE_DIRECTORY, Store, StoreFull
 from tq.system import RealDisk
-
-T = TypeVar("T")
 
 
 @contextmanager
@@ -71,7 +68,7 @@ def describe_gap(root: str, state_index: int, log: OfflineLogReader) -> str | No
     )
 
 
-def retry_if_full(store: Store, change: Callable[[], T]) -> T:
+def retry_if_full[T](store: Store, change: Callable[[], T]) -> T:
     """Call ``change``. If the store's memory map fills up, roll back, enlarge the map, and call it again."""
     while True:
         try:

@@ -34,7 +34,7 @@ def apply_entry(machine: StateMachine, index: int, data: bytes) -> ApplyResult:
     """Apply a log entry. Raises EntryFailed for every exception that does not already explain itself."""
     try:
         return machine.apply(index, data)
-    except (StoreFull, DataDamaged, StorageFailed, UnsupportedFormat):
+    except StoreFull, DataDamaged, StorageFailed, UnsupportedFormat:
         raise
     except Exception as error:
         raise EntryFailed(index, data, error) from error

@@ -60,7 +60,7 @@ class StoreScan:
         try:
             if not self._background.poll():
                 return
-        except (CopyAborted, DataDamaged):
+        except CopyAborted, DataDamaged:
             pass  # An aborted step is repeated, and the store has recorded any corruption as its finding.
         copy.close()
         self._copy = None

@@ -114,7 +114,7 @@ class _Cursor:
         try:
             if not self.poll():
                 return False
-        except (CopyAborted, CopyFailed, DataDamaged, OSError):
+        except CopyAborted, CopyFailed, DataDamaged, OSError:
             self._position = 0  # The copy has already stopped, and its data is no longer needed.
         if self._position:
             self._position = 0

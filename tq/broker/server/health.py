@@ -131,7 +131,7 @@ async def _serve_connection(
     try:
         with scope:
             await _handle_request(transport, endpoints, connections, scope)
-    except (OSError, h11.RemoteProtocolError):
+    except OSError, h11.RemoteProtocolError:
         pass  # A client that disconnected or sent invalid HTTP needs no response.
     finally:
         transport.close()

@@ -74,7 +74,7 @@ def _format_part(part: Part) -> str:
     if part.content_type == payload.JSON:
         try:
             value = json.loads(part.data)
-        except (ValueError, RecursionError):  # The content type is wrong, so show the raw data.
+        except ValueError, RecursionError:  # The content type is wrong, so show the raw data.
             value = None
         if isinstance(value, str):
             return value

@@ -10,7 +10,7 @@ import functools
 import inspect
 import re
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import attrs
 import typer
@@ -26,7 +26,6 @@ from tq.model.enums import KEY_STATUSES, STATE_GROUPS, STATE_NAMES
 if TYPE_CHECKING:
     from tq.client.sync_client import Client
 
-T = TypeVar("T")
 
 ID_DIGITS = 32
 PREFIX_DIGITS_MIN = 4
@@ -250,7 +249,7 @@ class FilterOptions:
 NO_FILTER = FilterOptions()
 
 
-def with_filter_options(command: Callable[..., T]) -> Callable[..., T]:
+def with_filter_options[T](command: Callable[..., T]) -> Callable[..., T]:
     """Decorate a command so that its ``task_filter`` parameter is built from the options of ``FilterOptions``."""
     signature = inspect.signature(command, eval_str=True)
     options = build_parameters(FilterOptions)

@@ -128,6 +128,6 @@ def _describe_json_error(data: bytes) -> str:
         if character := find_confusable(data.decode()[error.pos : error.pos + 1]):
             return f"is not valid JSON (it contains {character})"
         return f"is not valid JSON ({error.msg}, line {error.lineno}, column {error.colno})"
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return "cannot be parsed as JSON"
     return ""

@@ -8,7 +8,7 @@ often watch in order to see a cluster recover.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from tq.cli import times
 from tq.cli.base import CliEnv, Format
@@ -16,7 +16,6 @@ from tq.cli.console import echo, print_message
 from tq.cli.output import render
 from tq.errors import BrokerUnavailable, NotLeader
 
-T = TypeVar("T")
 IDLE_CHECK_S = 5.0
 """How long to wait without an event before checking that a broker is still reachable."""
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
@@ -24,7 +23,7 @@ LINES_RESERVED = 4
 """The terminal lines reserved for messages above and below a table."""
 
 
-def fetch_and_print(
+def fetch_and_print[T](
     env: CliEnv,
     output: Format,
     interval_s: float | None,
@@ -57,7 +56,7 @@ def fetch_and_print(
         env.sleep(interval_s)
 
 
-def _print_refresh(
+def _print_refresh[T](
     env: CliEnv,
     output: Format,
     interval_s: float,

@@ -122,7 +122,7 @@ class FastPath:
         call = round_trip.call
         call.sent = True
         try:
-            round_trip.written.extend(map(os.write, self._descriptors, round_trip.write_permit))
+            round_trip.written.extend(map(os.write, self._descriptors, round_trip.write_permit, strict=False))
         except OSError:
             round_trip.written.append(0)  # The I/O thread will retry the write and see the error.
             return
@@ -130,7 +130,7 @@ class FastPath:
         if round_trip.written != [round_trip.size] or not self._poll.poll(wait_ms):
             return
         try:
-            round_trip.read.extend(map(os.read, self._descriptors, round_trip.read_permit))
+            round_trip.read.extend(map(os.read, self._descriptors, round_trip.read_permit, strict=False))
         except OSError:
             round_trip.read.append(None)
             return

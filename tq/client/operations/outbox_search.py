@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tq.client.ids import to_text
 from tq.errors import InvalidState, NotFound
 
-T = TypeVar("T")
 Target = bytes | str
 """The ID of a task or group, or a unique key."""
 
@@ -37,7 +36,7 @@ def in_outbox_error(target: Target) -> InvalidState:
     )
 
 
-def unless_in_outbox(target: Target, call: Callable[[], Generator[Any, Any, T]]) -> Generator[Any, Any, T]:
+def unless_in_outbox[T](target: Target, call: Callable[[], Generator[Any, Any, T]]) -> Generator[Any, Any, T]:
     """Run ``call``, but raise ``InvalidState`` instead of ``NotFound`` if ``target`` is in an outbox."""
     try:
         return (yield from call())

@@ -47,6 +47,6 @@ class PipelinedOperations(BaseOperations):
             for call in calls:
                 try:
                     replies.append(expect_reply((yield AwaitReply(call)), reply_class))
-                except (InvalidState, NotFound):
+                except InvalidState, NotFound:
                     replies.append(None)
         return replies

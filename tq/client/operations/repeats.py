@@ -94,6 +94,6 @@ def _read_headers(operations: BaseOperations, id: bytes, timeout: Seconds | None
         reply = yield from operations.request(
             lambda rid: m.GetTask(rid, id, 0, operations.read_index(), True), m.GetReply, timeout
         )
-    except (NotFound, PermissionDenied):
+    except NotFound, PermissionDenied:
         return None
     return dict(reply.task.get("headers") or {})

@@ -5,12 +5,9 @@ from __future__ import annotations
 import socket
 import threading
 from collections import deque
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class Inbox(Generic[T]):
+class Inbox[T]:
     def __init__(self) -> None:
         self._items: deque[T] = deque()
         self._changed = threading.Condition()

@@ -104,7 +104,7 @@ def derive_task_id(id: str | None, run: int = 0) -> uuid.UUID | None:
     try:
         # The first run, number 0, keeps Celery's ID.
         return uuid.UUID(int=uuid.UUID(id).int ^ (run % (1 << RUN_BITS)))
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         return None
 
 

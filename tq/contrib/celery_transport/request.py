@@ -40,7 +40,7 @@ def check_request(received: request.Request) -> None:
     hard, soft = received.time_limits
     try:
         float(hard or 0), float(soft or 0)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ValueError(f"the time limits must be numbers of seconds, but are {hard!r} and {soft!r}") from None
     if not hasattr(received.kwargs, "items"):
         raise TypeError("the keyword arguments are not a mapping")

@@ -113,7 +113,7 @@ def _submit_placeholder(client: Client, id: uuid.UUID) -> None:
                 client.submit(REVOKED_TYPE, id=id, queue=queue, expires_in=_PLACEHOLDER_S)
         except Conflict:  # The task has just arrived, and the caller cancels it.
             pass
-        except (PermissionDenied, QueueFull):
+        except PermissionDenied, QueueFull:
             continue
         return
     log.warning(

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import closing
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import attrs
@@ -23,8 +23,6 @@ from django.db.backends.signals import connection_created
 from tq.client.operations.outbox import can_await, current_outbox
 from tq.contrib.django.waiting_thread import find_waiting_thread
 from tq.errors import InvalidState
-
-T = TypeVar("T")
 
 BUSY_S_MAX: Final = 30.0
 """How long a blocking call waits for the transaction's thread, which may itself be waiting for the blocked loop."""
@@ -110,7 +108,7 @@ def find_atomic_block() -> ConnectionHandle | None:
     return None
 
 
-def call_with_connection(alias: str, action: Callable[[Any], T]) -> T:
+def call_with_connection[T](alias: str, action: Callable[[Any], T]) -> T:
     """Call ``action`` with the caller's open connection, or else with a temporary one, as on an event loop."""
     if not _has_event_loop() and connections[alias].connection is not None:
         return action(connections[alias])

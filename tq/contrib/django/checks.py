@@ -50,7 +50,7 @@ def _find_used_alias() -> Any:
         from tq.contrib.django.framework import framework
 
         backends = framework.task_backends.all()
-    except (ImportError, ImproperlyConfigured):  # The task framework's own check reports this.
+    except ImportError, ImproperlyConfigured:  # The task framework's own check reports this.
         return None
     return DEFAULT_DB_ALIAS if any(getattr(backend, "uses_outbox", False) for backend in backends) else None
 

@@ -104,7 +104,7 @@ class LateSignals(Observer):
             info = self._app.client.get(context.id, linearizable=True)
         except BrokerUnavailable:
             return False
-        except (NotFound, PermissionDenied):  # The task was purged, or the worker's API key may not read it.
+        except NotFound, PermissionDenied:  # The task was purged, or the worker's API key may not read it.
             if ending.failure.will_retry is False:
                 _send_failure(ending)
             return True
@@ -120,7 +120,7 @@ def _send_failure(ending: _Ending) -> None:
     definition, failure = ending.definition, ending.failure
     try:
         args, kwargs = decode_arguments(failure.payload, failure.context.content_type, definition.codec)
-    except (InvalidRequest, OSError):  # The unreadable payload may be the failure that is being reported.
+    except InvalidRequest, OSError:  # The unreadable payload may be the failure that is being reported.
         args, kwargs = [], {}
     attempt = Attempt(definition.task, definition.alias, failure.context, args, kwargs)
     if failure.type == INTERRUPTED:

@@ -105,7 +105,7 @@ def _creates(data: object, id: bytes) -> bool:
         check_data(bytes(data))
         specs, groups = unpack(bytes(data))
         return id in [*(parse(spec).id for spec in specs), *(group_id for group_id, *_ in groups)]
-    except (ValueError, Unsupported):  # The row is corrupt, or a newer version wrote it.
+    except ValueError, Unsupported:  # The row is corrupt, or a newer version wrote it.
         return False
 
 

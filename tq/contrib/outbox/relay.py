@@ -27,7 +27,7 @@ import threading
 import traceback
 from collections.abc import Iterable, Sequence
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 import attrs
 
@@ -69,8 +69,6 @@ from tq.limits import BATCH_TASKS_MAX, MIB
 from tq.model.key_errors import is_key_conflict
 from tq.system import RealClock, RealRandom
 from tq.util.seconds import Seconds, as_seconds
-
-T = TypeVar("T")
 
 log = logging.getLogger("tq.outbox")
 
@@ -720,7 +718,7 @@ def _build_row_condition(rows: Sequence[Row]) -> str:
     return f"seq IN ({_join_numbers(row.seq for row in rows)}) AND created_ms IN ({_join_numbers(times)})"
 
 
-def _without_expired(skipped_until_ms: dict[T, int], now_ms: int) -> dict[T, int]:
+def _without_expired[T](skipped_until_ms: dict[T, int], now_ms: int) -> dict[T, int]:
     return {key: until_ms for key, until_ms in skipped_until_ms.items() if until_ms > now_ms}
 
 

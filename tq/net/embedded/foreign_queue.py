@@ -46,7 +46,7 @@ class ForeignQueue(NamedTuple):
                     raise self.reject(f"a process of user {peer} is listening on its socket")
                 undo.pop_all()
                 return connection
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             raise self.reject("root may use it only while that user's application is running") from None
         except OSError as error:
             if error.errno in (errno.EACCES, errno.ELOOP, errno.ENOTDIR):

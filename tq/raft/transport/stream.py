@@ -65,7 +65,7 @@ class SocketStream:
         """Send as much of ``data`` as possible without blocking, and return the number of bytes sent."""
         try:
             return self._send(data)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return 0
 
     async def send_all(self, data: bytes) -> None:
@@ -89,7 +89,7 @@ class SocketStream:
             await trio.lowlevel.wait_readable(self._socket)
             try:
                 return self._recv(limits.SOCKET_READ_BYTES)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 continue
 
     async def aclose(self) -> None:

@@ -157,7 +157,7 @@ class TlsSocket:
         # The last record is incomplete. A later call decrypts it.
         except ssl.SSLWantReadError:
             pass
-        except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
+        except ssl.SSLZeroReturnError, ssl.SSLEOFError:
             is_eof = True
         return b"".join(parts), is_eof
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import attrs
 
@@ -34,10 +34,7 @@ class Run:
     is_in_flight: bool = attrs.field(default=False, kw_only=True)
 
 
-_Run = TypeVar("_Run", bound=Run)
-
-
-class SessionWorker(Actor, Generic[_Run]):
+class SessionWorker[R: Run](Actor):
     """A worker that keeps a session, claims tasks and sends the requests of its runs.
 
     Attributes:
@@ -56,7 +53,7 @@ class SessionWorker(Actor, Generic[_Run]):
         """``declarations`` are further fields of the registration."""
         super().__init__(workload, name)
         self.session, self._is_registered = self.random.bytes(16), False
-        self.runs: dict[int, _Run] = {}
+        self.runs: dict[int, R] = {}
         self._declarations = declarations
         features = [feature for feature in Feature if feature is not Feature.NO_HOOKS or "hooks" not in declarations]
         self._types, self._queues, self._slots = [*types, *features], list(queues), slots
@@ -71,7 +68,7 @@ class SessionWorker(Actor, Generic[_Run]):
         """Return how many tasks of the next claim are not prefetched, or None for all."""
         return None
 
-    def report(self, run: _Run, outcome: Outcome, body: Any) -> None:
+    def report(self, run: R, outcome: Outcome, body: Any) -> None:
         """Make the outcome a run's last request."""
 
         def on_reply(_reply: m.ResultReply) -> None:
@@ -123,7 +120,7 @@ class SessionWorker(Actor, Generic[_Run]):
             self._claim_number += 1
             self.on_grants(decode_grants(reply.grants))
 
-    def _send(self, run: _Run) -> None:
+    def _send(self, run: R) -> None:
         assert run.request is not None
         on_success, kind, fields = run.request
 

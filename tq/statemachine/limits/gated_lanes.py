@@ -14,7 +14,7 @@ from collections.abc import Container, Iterable, Iterator
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import chain, islice
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import attrs
 from sortedcontainers import SortedList
@@ -33,7 +33,6 @@ from tq.store.txn import ReadTxn, Txn
 GROUP_MARK: Final = b"g"
 """The byte after the queue number in a group's ID, where the ID of a key limit has its kind."""
 _NUMBERS_PER_ENTRY: Final = 1_024  # Consecutive entries rarely try the same lane numbers.
-_Key = TypeVar("_Key")
 Names = tuple[str, ...]
 Signature = tuple[int, int, Names, Names]
 """What identifies a gated lane: its queue, its base, and the names of its shared and its keyed limits."""
@@ -242,7 +241,7 @@ def _in_turn(places: SortedList, last_turn: bytes) -> Iterator[Place]:
         start = end
 
 
-def _discard(index: dict[_Key, dict[int, GatedLane]], key: _Key, number: int) -> None:
+def _discard[Key](index: dict[Key, dict[int, GatedLane]], key: Key, number: int) -> None:
     lanes = index[key]
     del lanes[number]
     if not lanes:

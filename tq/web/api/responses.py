@@ -86,7 +86,7 @@ def encode_user_data(name: str, data: bytes | None, content_type: str | None) ->
     if content_type == JSON:
         try:
             return {name: loads(data)}
-        except (ValueError, RecursionError):  # The data is not valid JSON, despite its content type.
+        except ValueError, RecursionError:  # The data is not valid JSON, despite its content type.
             pass
     return {f"{name}_base64": _encode_base64(data)}
 

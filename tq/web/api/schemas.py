@@ -180,7 +180,7 @@ class Base64:
             return value
         try:
             return base64.b64decode(value, validate=True)
-        except (TypeError, ValueError, binascii.Error):
+        except TypeError, ValueError, binascii.Error:
             raise InvalidRequest.of(field, value, "must be a Base64 string") from None
 
     def parse(self, field: str, texts: Sequence[str]) -> bytes:

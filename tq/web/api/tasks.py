@@ -101,7 +101,7 @@ def encode_json(value: Any) -> bytes:
         return json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
     except UnicodeEncodeError:  # The value contains a lone surrogate, which only an escape can encode.
         return json.dumps(value, separators=(",", ":")).encode()
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise InvalidRequest.of("payload", "a value", "must contain only numbers that fit in a 64-bit float") from None
 
 
@@ -328,7 +328,7 @@ def decode_cursor(text: str | None) -> bytes | None:
         return None
     try:
         return base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
-    except (ValueError, binascii.Error):
+    except ValueError, binascii.Error:
         raise InvalidRequest.of("cursor", text, "must be the `next` value of the previous page") from None
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from starlette.requests import Request
 
@@ -17,10 +17,7 @@ ROWS_SHOWN: Final = 100
 DIGITS_MAX: Final = 12
 
 
-T = TypeVar("T")
-
-
-def paginate(request: Request, rows: Sequence[T]) -> tuple[Sequence[T], dict[str, int]]:
+def paginate[T](request: Request, rows: Sequence[T]) -> tuple[Sequence[T], dict[str, int]]:
     """Return the rows of the page that the ``skip`` parameter selects, and that page's position in the list."""
     skip = get_int_parameter(request, "skip")
     if skip >= len(rows):  # The list has shrunk since the link was rendered.

@@ -48,7 +48,7 @@ class Field:
             return text
         try:
             value = loads(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise InvalidRequest.of(self.label or "the result", text, _CONSTRAINTS[self.kind]) from None
         if self.choices:  # The choices are stored as JSON text, which the form submits unchanged.
             is_valid = text in self.choices
@@ -86,7 +86,7 @@ def build_form(task: TaskInfo) -> PromiseForm | None:
         return None
     try:
         question = json.loads(task.payload or b"{}")["question"]
-    except (ValueError, RecursionError, KeyError, TypeError):
+    except ValueError, RecursionError, KeyError, TypeError:
         question = "Complete this promise"
     text = question if isinstance(question, str) else json.dumps(question, ensure_ascii=False, indent=2)
     return PromiseForm(text, build_fields(get_result_schema(task)))
@@ -96,7 +96,7 @@ def get_result_schema(task: TaskInfo) -> Schema:
     """Return the JSON Schema in the promise's header, or an empty schema if the submitter sent something else."""
     try:
         schema = json.loads(task.headers.get(PROMISE_SCHEMA_HEADER, "{}"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return schema if isinstance(schema, dict) else {}
 

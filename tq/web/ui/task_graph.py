@@ -55,7 +55,7 @@ class TaskGraph:
             return await call(id, **options)
         except NotFound:
             self.gaps.add("purged")
-        except (InvalidState, Unsupported):
+        except InvalidState, Unsupported:
             self.gaps.add("unrecorded")
         except PermissionDenied:
             self.gaps.add("hidden")

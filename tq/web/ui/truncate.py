@@ -81,7 +81,7 @@ def _parse_verbatim(text: str | bytes) -> Any:
     """Parse JSON so that ``1.50`` differs from ``1.5`` and duplicate keys are kept. Returns None if it is invalid."""
     try:
         return json.loads(text, parse_float=str, parse_int=str, parse_constant=str, object_pairs_hook=tuple)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 
@@ -94,7 +94,7 @@ def _indent_json(data: bytes) -> str | None:
             size += len(part.encode())
             if size > ITEM_BYTES_MAX:
                 return None
-    except (ValueError, RecursionError):  # This includes lone surrogates, which UTF-8 cannot encode.
+    except ValueError, RecursionError:  # This includes lone surrogates, which UTF-8 cannot encode.
         return None
     return "".join(parts)
 

@@ -5,16 +5,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Generic, TypeVar
 
 from tq.worker.attempts.checkpoints import create_loop_event
 from tq.worker.attempts.interruptible_wait import InterruptibleWait
 from tq.worker.attempts.state import AttemptState
 
-T = TypeVar("T")
 
-
-class Handoff(Generic[T]):
+class Handoff[T]:
     """A value that arrives later. Unlike a ``Future``, it has no lock that an interrupted thread could leave locked."""
 
     def __init__(self) -> None:

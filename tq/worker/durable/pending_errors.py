@@ -101,7 +101,9 @@ class PendingErrors:
         tracebacks = self._tracebacks
         # An error that was raised again has a new traceback, and must be indexed again. ``compress`` and ``map`` select
         # those errors without a slow Python loop.
-        for pending in list(compress(tracebacks, map(is_not, map(_get_traceback, tracebacks), tracebacks.values()))):
+        for pending in list(
+            compress(tracebacks, map(is_not, map(_get_traceback, tracebacks), tracebacks.values(), strict=False))
+        ):
             self._list_by_traceback(pending)
         candidates = {pending for clue in self._clues_of(branch) for pending in self._by_clue.get(clue, ())}
         seen = errors_seen_by(branch, sorted(candidates, key=lambda pending: pending.sequence))

@@ -88,7 +88,7 @@ class _Capture:
 def _message_of(record: logging.LogRecord) -> object:
     try:
         return record.msg.get("event", "") if isinstance(record.msg, dict) else record.getMessage()
-    except (KeyError, TypeError, ValueError):  # The host's formatter has its own way to insert the arguments.
+    except KeyError, TypeError, ValueError:  # The host's formatter has its own way to insert the arguments.
         return ""
 
 

@@ -41,7 +41,7 @@ class ForkedProcess:
             self._exit_socket.settimeout(timeout)
             try:
                 data = self._exit_socket.recv(EXIT_CODE.size)
-            except (BlockingIOError, TimeoutError):
+            except BlockingIOError, TimeoutError:
                 return None
             # The fork server sends the exit code. If the socket closed without one, the fork server has died, and this
             # process was killed with it.

@@ -32,7 +32,7 @@ def signal_group(leader_pid: int, number: int) -> bool:
     """Send a signal to all processes in a group, and return whether any received it."""
     try:
         os.killpg(leader_pid, number)
-    except (ProcessLookupError, PermissionError):  # The rest of the group belongs to another user, or is zombies.
+    except ProcessLookupError, PermissionError:  # The rest of the group belongs to another user, or is zombies.
         return False
     return True
 

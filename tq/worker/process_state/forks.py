@@ -95,7 +95,7 @@ def exit_process(error: BaseException | None) -> None:
         for stream in (sys.stdout, sys.stderr):
             try:
                 stream.flush()
-            except (AttributeError, OSError, ValueError):  # The stream is missing or closed.
+            except AttributeError, OSError, ValueError:  # The stream is missing or closed.
                 continue
     # The fork may have inherited a pending ``Stopped``, the exception that interrupts a handler. Exit even if it is
     # raised here.

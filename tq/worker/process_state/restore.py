@@ -265,5 +265,5 @@ def _open_stream(fd: int, *, is_input: bool) -> object:
 def _flush(stream: object) -> None:
     try:
         stream.flush()  # type: ignore[attr-defined]
-    except (OSError, ValueError):  # The stream or its reader is closed.
+    except OSError, ValueError:  # The stream or its reader is closed.
         return

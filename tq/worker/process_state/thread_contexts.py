@@ -1,6 +1,6 @@
 """Keeps a thread that a handler starts from inheriting the handler's context variables.
 
-Since Python 3.14, a new thread can start with a copy of its creator's context. Free-threaded builds do so by default.
+A new thread can start with a copy of its creator's context. Free-threaded builds do so by default.
 A pool that tasks share starts its threads on demand, so each thread would keep the variables of the task that happened
 to start it. ``current()`` would then return that task to all later ones.
 

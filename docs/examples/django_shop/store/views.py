@@ -54,7 +54,7 @@ def export_progress(request, id):
         done = 100 if state == "completed" else percent.get(id)
     except NotFound:
         pass  # The task may still be in the outbox.
-    except (WaitTimeout, InvalidState):
+    except WaitTimeout, InvalidState:
         pass  # The task has not set the value.
     except BrokerUnavailable:
         pass  # The page keeps polling.

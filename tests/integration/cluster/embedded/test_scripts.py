@@ -9,7 +9,6 @@ import pytest
 
 from tests.integration.cluster.embedded.queues import GUIDE_FILES, WAIT_S, find_brokers, run_script, until
 from tests.integration.cluster.processes import eventually
-from tq.runtime.exit_hooks import CAN_START_THREADS_AT_EXIT
 from tq.worker.lifecycle.sweeper import is_running
 
 
@@ -50,7 +49,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.skipif(not CAN_START_THREADS_AT_EXIT, reason="this Python cannot start a thread at exit")
 def test_exit_drains_with_working_pools_and_does_not_wait_for_a_hung_thread(tmp_path):
     (tmp_path / "jobs.py").write_text("import tq\napp = tq.App()")
     done = run_script(tmp_path, EXITING_SCRIPT)

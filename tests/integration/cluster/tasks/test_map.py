@@ -98,7 +98,7 @@ def test_copy_of_the_file_alone_catches_up(job, task, count):
         try:
             with closing(sqlite3.connect(shutil.copy(job.folder / "results/a.db", job.folder / "copy.db"))) as db:
                 return db.execute("SELECT count(result) FROM results").fetchone()[0]
-        except (FileNotFoundError, sqlite3.DatabaseError):  # The map has not created it yet, or is writing to it.
+        except FileNotFoundError, sqlite3.DatabaseError:  # The map has not created it yet, or is writing to it.
             return 0
 
     (job.folder / "hold").touch()

@@ -128,7 +128,7 @@ def test_sigterm_ends_child_processes_and_removes_the_directory(tmp_path: Path) 
 def command_line(process: Path) -> str:
     try:
         return (process / "cmdline").read_text("utf-8", "replace")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""  # The process has exited.
 
 

@@ -124,7 +124,7 @@ class ProcessPod:
             try:
                 connection.request("GET", path)
                 return connection.getresponse().status
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return None
             finally:
                 connection.close()

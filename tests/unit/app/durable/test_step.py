@@ -491,7 +491,7 @@ def test_branch_error_is_recorded_when_its_parent_continues(loop: Loop) -> None:
     async def sell() -> None:
         try:
             await both()
-        except (Declined, ExceptionGroup):
+        except Declined, ExceptionGroup:
             await notify("sorry")
         await breaks_first("mail")
 

@@ -43,7 +43,7 @@ class Order:
 
 @attrs.frozen
 class Tree:
-    child: "Tree | list[Tree] | Decimal"
+    child: Tree | list[Tree] | Decimal
 
 
 class Line(NamedTuple):

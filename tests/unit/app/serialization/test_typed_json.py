@@ -6,7 +6,6 @@ import datetime
 import decimal
 import json
 import logging
-import sys
 import typing
 import uuid
 from collections import OrderedDict
@@ -250,7 +249,6 @@ def test_qualifiers_are_unwrapped() -> None:
     assert unwrap_hint(typing.Annotated[int, 1]) is int
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="the statement is new in 3.12")
 def test_type_aliases_round_trip() -> None:
     names: dict[str, Any] = {"Item": Item}
     exec(

@@ -17,13 +17,12 @@ import typing
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
-from typing import Any, Generic, Literal, NamedTuple, NewType, NotRequired, TypedDict, TypeVar
+from typing import Any, Generic, Literal, NamedTuple, NewType, NotRequired, TypeAliasType, TypedDict, TypeVar
 from zoneinfo import ZoneInfo
 
 import attrs
 import pydantic
 import pytest
-from typing_extensions import TypeAliasType
 
 from tests.unit.app import shapes
 from tq import App
@@ -97,14 +96,14 @@ class Counted:
 @dataclasses.dataclass
 class Tree:
     value: int
-    children: list["Tree"] = dataclasses.field(default_factory=list)
-    by_name: dict[str, "Tree"] = dataclasses.field(default_factory=dict)
+    children: list[Tree] = dataclasses.field(default_factory=list)
+    by_name: dict[str, Tree] = dataclasses.field(default_factory=dict)
 
 
 @attrs.define
 class Node:
     _value: int
-    next: "Node | None" = None
+    next: Node | None = None
     seen: bool = attrs.field(init=False, default=False)
 
 
@@ -307,10 +306,12 @@ def same(one: Any, other: Any) -> bool:
         return False
     match one:
         case list() | tuple() | collections.deque():
-            return len(one) == len(other) and all(map(same, one, other))
+            return len(one) == len(other) and all(map(same, one, other, strict=False))
         case dict():
             return (
-                all(map(same, one, other)) and len(one) == len(other) and all(map(same, one.values(), other.values()))
+                all(map(same, one, other, strict=False))
+                and len(one) == len(other)
+                and all(map(same, one.values(), other.values(), strict=False))
             )
         case set() | frozenset():
             return one == other and {*map(type, one)} == {*map(type, other)}
@@ -430,7 +431,7 @@ def test_type_checking_only_name_is_rejected() -> None:
         App().task(shapes.hidden)
 
 
-def later(order: "Later", orders: list["Later"]) -> "Later":
+def later(order: Later, orders: list[Later]) -> Later:
     return orders[0]
 
 
@@ -457,7 +458,7 @@ def test_local_recursive_class_round_trips() -> None:
     @dataclasses.dataclass
     class Local:
         x: int
-        parts: "list[Local]" = dataclasses.field(default_factory=list)
+        parts: list[Local] = dataclasses.field(default_factory=list)
 
     assert same(travel(Local, Local(1, [Local(2)])), Local(1, [Local(2)]))
 

@@ -105,12 +105,12 @@ class Form(TypedDict):
 
 @dataclasses.dataclass
 class Branch:
-    children: "list[Branch | Twig]"
+    children: list[Branch | Twig]
 
 
 @dataclasses.dataclass
 class Twig:
-    children: "list[Branch | Twig]"
+    children: list[Branch | Twig]
 
 
 def checked(cls):

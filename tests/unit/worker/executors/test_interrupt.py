@@ -121,12 +121,7 @@ def _called() -> None:
 def test_interrupt_does_not_leak_the_logging_lock() -> None:
     """The code is compiled with the file name of ``logging``, and takes a lock as ``getLogger`` does."""
     lock, asks = threading.Lock(), threading.Event()
-    source = (
-        "def log(lock, asks):\n    asks.set()\n    lock.acquire()\n    try:\n        pass\n    finally:\n"
-        "        lock.release()\n"
-    )
-    if sys.version_info >= (3, 13):
-        source = "def log(lock, asks):\n    asks.set()\n    with lock:\n        pass\n"
+    source = "def log(lock, asks):\n    asks.set()\n    with lock:\n        pass\n"
     names: dict[str, Any] = {}
     exec(compile(source, logging.__file__, "exec"), names)
 

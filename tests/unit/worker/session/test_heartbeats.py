@@ -258,7 +258,6 @@ def test_late_heartbeat_logs_the_running_types() -> None:
     assert (log["late_ms"], log["running"]) == (5_000, ["resize", "scan"])
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="debuggers register with sys.monitoring")
 @pytest.mark.parametrize("running", [[], ["resize"]])
 def test_late_heartbeat_names_an_attached_debugger(running: list[str]) -> None:
     beat, clock = SessionSnapshot(SESSION, 30_000, 15_000, [], running), VirtualClock()

@@ -29,7 +29,7 @@ def mask_value(value: Any, name: object = None) -> Any:
         entries = dict(value.items())
         is_headers = may_be_headers(value, name)
         masked = {key: _mask_entry(key, item, is_headers=is_headers) for key, item in entries.items()}
-        return value if all(map(is_, entries.values(), masked.values())) else masked
+        return value if all(map(is_, entries.values(), masked.values(), strict=False)) else masked
     return replace_children(value, partial(_mask_item, is_headers=_names_headers(name)))
 
 

@@ -91,7 +91,7 @@ class TimerService:
             self._propose(
                 command, limits.ADVANCE_SLICE_TASKS, COMMAND_BYTES, lambda result, _: self._on_applied(kind, result)
             )
-        except (Backpressure, NotLeader):
+        except Backpressure, NotLeader:
             return  # The next tick tries again.
         self._in_flight.add(kind)
 

@@ -54,7 +54,7 @@ class IncrementalService:
             return
         try:
             self._propose(command, self._operations, COMMAND_BYTES, self._on_applied)
-        except (Backpressure, NotLeader):
+        except Backpressure, NotLeader:
             return  # The next tick tries again.
         self._is_in_flight = True
 

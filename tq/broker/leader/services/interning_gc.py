@@ -85,7 +85,7 @@ class NameCollector:
                 COMMAND_BYTES,
                 lambda result, _index: self._on_applied(result),
             )
-        except (Backpressure, NotLeader):
+        except Backpressure, NotLeader:
             return  # The next tick tries again.
         self._is_in_flight = True
 

@@ -76,7 +76,7 @@ class CronService:
                 self._propose(
                     command, OPERATIONS, COMMAND_BYTES + len(schedule.plan.task), self._make_callback(command)
                 )
-            except (Backpressure, NotLeader):
+            except Backpressure, NotLeader:
                 return  # The next tick tries again.
             self._in_flight.add(schedule.name)
 
