@@ -64,6 +64,15 @@ def pays(payload: bytes, ctx: Context) -> bytes:
     return pay(int(payload)).encode()
 
 
+@HANDLERS.handler("pays-in-parts", executor="process")
+def pays_in_parts(payload: bytes, ctx: Context) -> bytes:
+    @tq.step(name="pay")
+    def pay(part: int) -> int:
+        return part
+
+    return b"%d" % sum(pay(part) for part in range(int(payload)))
+
+
 @HANDLERS.handler("takes", executor="process")
 def takes(payload: bytes, ctx: Context) -> bytes:
     """Save a checkpoint, and return the end of the dependencies' results."""

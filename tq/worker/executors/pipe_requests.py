@@ -15,6 +15,8 @@ from tq.errors import BrokerUnavailable, StaleFence, TqError, from_wire, to_wire
 from tq.model.value_record import ValueWrite
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.limit_requests import Acquire, Acquired, LimitCallback, LimitRequest, Settled
+from tq.worker.attempts.state import Row, RowAdder, WriteCallback
+from tq.worker.durable.writer import is_outcome
 from tq.worker.executors import pipe_protocol
 from tq.worker.executors.pipe_protocol import (
     APPEND_STEPS,
@@ -22,6 +24,7 @@ from tq.worker.executors.pipe_protocol import (
     CHECKPOINT_REPLY,
     LIMIT_DETAIL,
     LIMITS,
+    OFFER_STEP,
     PAGE,
     READ_LOG,
 )
@@ -72,6 +75,19 @@ class PendingRequests:
             name = REQUEST_NAMES[kind]
             done(BrokerUnavailable(f"cannot send the {name} request to the worker's main process: {error}"))
 
+    def send_step_records(self, fence: int, number: int, rows: list[Row], done: WriteCallback) -> RowAdder:
+        """Send step records. The returned function offers the next one, whose fate only the reply shows."""
+        self.send(APPEND_STEPS, fence, number, [rows], done)
+        next_numbers = [number + len(rows)]
+
+        def offer(row: Row) -> bool:
+            if next_numbers:
+                with suppress(OSError):  # The record's own request then fails.
+                    self._send([OFFER_STEP, fence, next_numbers.pop(), row])
+            return False
+
+        return offer
+
     def send_limit_request(self, fence: int, request: LimitRequest, done: LimitCallback) -> None:
         number = next(self._limit_numbers)
         *arguments, detail = pipe_protocol.pack_limit_request(request)
@@ -110,8 +126,11 @@ def relay_log(attempt: RunningAttempt, send: Send, kind: int, *arguments: Any) -
         channel.write_log(attempt.context, fields and ValueWrite._make(fields), is_last)
 
 
-def relay(attempt: RunningAttempt, send: Send, kind: int, fence: int, number: int, *arguments: Any) -> None:
-    """Forward the request of the child that is running ``attempt``, and ``send`` the reply when it arrives."""
+def relay(attempt: RunningAttempt, send: Send, kind: int, fence: int, number: int, *arguments: Any) -> RowAdder | None:
+    """Forward the request of the child that is running ``attempt``, and ``send`` the reply when it arrives.
+
+    For step records, return the function that adds another one to their request.
+    """
     header = _reply_header(kind, fence, number)
 
     def reply(result: Sequence[object] | TqError | None) -> None:
@@ -136,6 +155,32 @@ def relay(attempt: RunningAttempt, send: Send, kind: int, fence: int, number: in
     elif kind == APPEND_STEPS:
         (rows,) = arguments
         context.side_state.has_child_progressed |= any(has_progressed for _row, _undo, has_progressed in rows)
-        context.channel.append_steps(context, number, rows, reply)
+        return context.channel.append_steps(context, number, rows, reply)
     else:
         context.channel.request_limits(context, pipe_protocol.unpack_limit_request(list(arguments)), reply)
+    return None
+
+
+class StepRelay:
+    """Forwards one attempt's step records, so that a result and the next step's start record share a sync."""
+
+    def __init__(self, attempt: RunningAttempt, send: Send) -> None:
+        self._attempt, self._send = attempt, send
+        self._add: RowAdder | None = None
+        self._next_number = 0
+        self._was_offered = False  # Whether the next record came while the previous request was unanswered.
+
+    def expects_offer(self, rows: list[Row]) -> bool:
+        """Return whether these records end with an outcome, and the handler was quick to follow the previous one."""
+        return self._was_offered and is_outcome(rows[-1])
+
+    def append(self, number: int, rows: list[Row]) -> None:
+        self._was_offered &= not is_outcome(rows[-1])
+        self._next_number = number + len(rows)
+        self._add = relay(self._attempt, self._send, APPEND_STEPS, self._attempt.fence, number, rows)
+
+    def offer(self, number: int, row: Row) -> None:
+        self._was_offered = True
+        if number == self._next_number and self._add is not None and self._add(row):
+            _record, _undo, has_progressed = row
+            self._attempt.context.side_state.has_child_progressed |= has_progressed

@@ -202,6 +202,26 @@ def test_step_reply_for_an_earlier_attempt_is_ignored(wire: Wire) -> None:
     assert wire.receive()[:3] == [pipe_protocol.OUTCOME, 5, COMPLETE]
 
 
+@pytest.mark.parametrize("is_accepted", [True, False])
+def test_start_record_is_offered_with_the_previous_result(wire: Wire, is_accepted: bool) -> None:
+    wire.receive()
+    wire.job("pays-in-parts", b"2")
+    *_, first_rows = wire.receive()
+    wire.send(pipe_protocol.APPEND_STEPS, 5, 0, 7, [0] * len(first_rows), None)
+    kind, _fence, number, (_result,) = wire.receive()
+    assert (kind, number) == (pipe_protocol.APPEND_STEPS, len(first_rows))
+    *header, start = wire.receive()
+    assert header == [pipe_protocol.OFFER_STEP, 5, number + 1]
+
+    wire.send(pipe_protocol.APPEND_STEPS, 5, number, 7, [0, 0] if is_accepted else [0], None)
+    if not is_accepted:
+        assert wire.receive() == [pipe_protocol.APPEND_STEPS, 5, number + 1, [start]]
+        wire.send(pipe_protocol.APPEND_STEPS, 5, number + 1, 7, [0], None)
+    assert wire.receive()[:3] == [pipe_protocol.APPEND_STEPS, 5, number + 2]
+    wire.send(pipe_protocol.APPEND_STEPS, 5, number + 2, 7, [0], None)
+    assert wire.receive()[:3] == [pipe_protocol.OUTCOME, 5, COMPLETE]
+
+
 def test_progress_sender_coalesces_reports_in_order() -> None:
     sent: list[list[Any]] = []
     arrived = threading.Semaphore(0)

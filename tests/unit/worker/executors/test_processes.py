@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import signal
 from collections.abc import AsyncIterator, Callable
@@ -156,6 +157,40 @@ async def test_steps_are_stored_and_replayed() -> None:
         assert first.startswith(b"500 by ")
         assert first == second == third
         assert [decode(row).name for _time, row in rows if decode(row).kind is Kind.RESULT] == ["pay"]
+
+
+@pytest.mark.parametrize("joins", [(True,), (False,), (True, False, False)])
+async def test_each_step_record_is_stored_once_whether_or_not_it_joins_a_request(joins) -> None:
+    stored = []
+    decisions = itertools.cycle(joins)
+
+    class Joining(FakeChannel):
+        def append_steps(self, context, number, rows, done):
+            assert number == len(stored)
+            stored.extend(rows)
+
+            def reply():
+                done((7, [0] * (len(stored) - number)))
+
+            def add(row):
+                if is_joined := next(decisions):
+                    stored.append(row)
+                reply()
+                return is_joined
+
+            last = decode(rows[-1][0])
+            if last.kind is Kind.RESULT and sum(decode(row[0]).kind is Kind.RESULT for row in stored) < 6:
+                return add  # The reply waits for the next step's start record.
+            reply()
+            return None
+
+    async with a_rig() as rig:
+        attempt = create_attempt(HANDLERS, "pays-in-parts", b"6")
+        attempt.context.channel = Joining()
+        rig.processes.start(attempt)
+        await rig.until_ended(1)
+        assert rig.ends.outcome_of(1)[1][1] == b"15"
+    assert [decode(row[0]).kind is Kind.RESULT for row in stored][-12:] == [False, True] * 6
 
 
 async def test_rejected_checkpoint_fails_the_attempt() -> None:
