@@ -1,74 +1,129 @@
-"""A worker whose user has not ordered the queues lends one slot to the queues behind a backlog."""
+"""The queues of a worker share its slots, unless its user has ordered them."""
 
 from __future__ import annotations
+
+from collections import Counter
 
 import pytest
 import trio
 
-from tq import App, Priority, current
+from tq import App, Priority, current, limits
 from tq.testing import memory_broker
-
-BACKLOG_S = 600
 
 
 class Service:
-    """An app with tasks of 30 seconds in ``default``, which take ``BACKLOG_S`` on four slots."""
+    """An app with one task type in each queue. Each keyword is a queue, with the duration of its tasks."""
 
-    def __init__(self, mail_queues=("mail",), mail_s=1):
-        self.app = App(runtime="asyncio")
-        self.running_mails = self.running_mails_max = 0
-        self.mail_starts = []
+    def __init__(self, limit=None, **seconds):
+        self.app = App()
+        self.starts = []
+        self.running = Counter()
+        self.claim_entries = set()
 
-        @self.app.task(name="thumbnail", runtime="trio")
-        async def thumbnail() -> None:
-            await trio.sleep(30)
+        async def work() -> None:
+            queue = current().queue
+            self.starts.append(queue)
+            self.claim_entries.add(current().fence // limits.FENCE_ORDINALS)
+            self.running[queue] += 1
+            await trio.sleep(seconds[queue])
+            self.running[queue] -= 1
 
-        async def mail() -> None:
-            self.mail_starts.append(current().queue)
-            self.running_mails += 1
-            self.running_mails_max = max(self.running_mails_max, self.running_mails)
-            await trio.sleep(mail_s)
-            self.running_mails -= 1
+        named = [self.app.limit("images", **limit)] if limit else []
+        self.tasks = {
+            queue: self.app.task(name=queue, queue=queue, runtime="trio", limits=named * (queue == "default"))(work)
+            for queue in seconds
+        }
 
-        self.thumbnail = thumbnail
-        self.mails = [self.app.task(name=queue, queue=queue, runtime="trio")(mail) for queue in mail_queues]
+    def start_prefetching_worker(self, broker, **options):
+        broker.worker(self.app, **options).core.prefetch._limit = limits.WORKER_PREFETCH_DEFAULT
 
-    def run(self, seconds, *, backlog_options=None, queue_settings=None, concurrency=4, **worker_options):
-        with memory_broker() as broker:
-            broker.use(self.app)
-            broker.worker(self.app, concurrency=concurrency, **worker_options)
-            if queue_settings:
-                broker.client.set_queue("default", **queue_settings)
-            self.thumbnail.options(**backlog_options or {}).submit_many([()] * (4 * BACKLOG_S // 30))
-            for mail in self.mails:
-                mail.submit_many([()] * 5)
-            broker.advance(seconds)
-        return self.mail_starts
+    def submit(self, queue, count, **options):
+        self.tasks[queue].options(**options).submit_many([()] * count)
 
 
 @pytest.mark.parametrize(
-    ("circumstances", "mail_count"),
+    ("limit", "options", "worker", "is_served"),
     [
-        ({}, 5),
-        ({"concurrency": 2}, 5),
-        ({"concurrency": 1}, 0),
-        ({"queues": ["default", "mail"]}, 0),
-        ({"backlog_options": {"priority": Priority.HIGH}}, 0),
-        ({"backlog_options": {"deadline": 2 * BACKLOG_S}}, 0),
-        ({"backlog_options": {"expires_in": 2 * BACKLOG_S}}, 0),
-        ({"queue_settings": {"expires_in": 2 * BACKLOG_S}}, 0),
+        (None, {}, {}, True),
+        (None, {}, {"concurrency": 1}, True),
+        (None, {"deadline": 3600}, {}, True),
+        (None, {"expires_in": 3600}, {}, True),
+        ({"concurrency": 50}, {}, {}, True),
+        ({"rate": "100/s"}, {}, {}, True),
+        (None, {}, {"queues": ["default", "mail"]}, False),
+        (None, {"priority": Priority.HIGH}, {}, False),
+        ({"concurrency": 50}, {"priority": Priority.HIGH}, {}, False),
     ],
     ids=str,
 )
-def test_later_queue_gets_a_slot_unless_the_order_matters(circumstances, mail_count):
-    assert len(Service().run(150, **circumstances)) == mail_count
+def test_later_queue_is_served_during_a_backlog_unless_it_is_outranked(limit, options, worker, is_served):
+    service = Service(limit, default=5, mail=1)
+    with memory_broker() as broker:
+        broker.worker(service.app, **worker)
+        service.submit("default", 40, **options)
+        service.submit("mail", 3)
+        broker.advance(20)
+    assert service.starts.count("mail") == (3 if is_served else 0)
 
 
-def test_order_is_strict_for_the_first_minute():
-    assert Service().run(59) == []
+@pytest.mark.parametrize(("queues", "slots", "shares"), [("ab", 4, [2, 2]), ("abc", 7, [3, 2, 2]), ("abc", 2, [1, 1])])
+def test_backlogs_divide_the_slots_of_a_new_worker(queues, slots, shares):
+    service = Service(**dict.fromkeys(queues, 10))
+    with memory_broker() as broker:
+        broker.use(service.app)
+        for queue in queues:
+            service.submit(queue, 10)
+        broker.worker(service.app, concurrency=slots)
+        broker.advance(1)
+        assert sorted(service.running.values(), reverse=True) == shares
 
 
-def test_starved_queues_share_one_slot():
-    service = Service(["hooks", "mail"], mail_s=40)
-    assert service.run(BACKLOG_S / 2)[:4] == ["hooks", "mail", "hooks", "mail"]
-    assert service.running_mails_max == 1
+@pytest.mark.parametrize(("seconds", "count"), [(1, 40), (0.005, 400)], ids=["quicker", "prefetched"])
+@pytest.mark.parametrize(("quick", "slow"), ["ab", "ba"])
+def test_long_tasks_get_their_share_and_no_more(seconds, count, quick, slow):
+    service = Service(**{quick: seconds, slow: 600})
+    with memory_broker() as broker:
+        service.start_prefetching_worker(broker)
+        service.submit(quick, count)
+        broker.advance(count * seconds / 16)
+        service.submit(slow, 20)
+        broker.advance(count * seconds / 8)
+        assert service.running[slow] == 2
+        broker.advance(count * seconds)
+        assert (service.starts.count(quick), service.running[slow]) == (count, 4)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "backlogs"),
+    [
+        (1, {"b": {}}),
+        (0.001, {"b": {}}),
+        (1, {"b": {"priority": Priority.HIGH}, "c": {}}),
+        (0.001, {"b": {"priority": Priority.HIGH}, "c": {}}),
+    ],
+    ids=str,
+)
+def test_backlog_without_a_competitor_needs_no_more_claims_than_in_strict_order(seconds, backlogs):
+    def count_claims(**worker):
+        service = Service(a=seconds, b=seconds, c=seconds)
+        with memory_broker() as broker:
+            broker.use(service.app)
+            for queue, options in backlogs.items():
+                service.submit(queue, 96, **options)
+            service.start_prefetching_worker(broker, concurrency=12, **worker)
+            broker.run_until_done()
+        return len(service.claim_entries)
+
+    assert count_claims() <= count_claims(queues=["a", "b", "c"])
+
+
+def test_backlogs_of_short_tasks_are_prefetched_in_turn():
+    service = Service(a=0.001, b=0.001)
+    with memory_broker() as broker:
+        broker.use(service.app)
+        service.submit("a", 500)
+        service.submit("b", 500)
+        service.start_prefetching_worker(broker)
+        broker.run_until_done()
+    assert len(service.claim_entries) < 50
+    assert 150 < service.starts[:500].count("a") < 350

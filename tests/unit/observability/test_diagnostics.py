@@ -203,9 +203,11 @@ def test_worker_with_a_blocked_event_loop_is_an_urgent_problem() -> None:
         ({}, [("bulk", "mail")], {"wait_max": 60}, False),
     ],
 )
-def test_starving_queue_names_the_busy_queues_that_its_workers_prefer(other, orders, settings, is_named) -> None:
+@pytest.mark.parametrize("info", [{}, {"shares_slots": True}])
+def test_starving_queue_names_the_busy_queues_that_its_workers_prefer(other, orders, settings, is_named, info) -> None:
+    is_named = is_named and not info
     mail = attrs.evolve(MAIL, oldest_ready_age=301.0, settings=QueueSettings(**settings))
-    workers = [attrs.evolve(WORKER, queues=order) for order in orders]
+    workers = [attrs.evolve(WORKER, queues=order, info=info) for order in orders]
     problems = list_problems(HEALTHY_STATUS, [mail, attrs.evolve(MAIL, name="bulk", **other)], workers)
     (problem,) = [problem for problem in problems if problem.code == "behind"]
     assert ("bulk" in problem.text, "--max-wait" in problem.text) == (is_named, is_named)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, TypeVar
 
 from tq import limits
@@ -50,10 +51,11 @@ class CoreRig:
         drain_ms: int = 60_000,
         has_others: bool = False,
         handlers: Handlers | None = None,
+        queues: Sequence[str] = ("default",),
         **more: Any,
     ) -> None:
         self.clock = VirtualClock()
-        settings = WorkerSettings("w", ["default"], concurrency, drain_ms, {"pid": 1}, has_others, **more)
+        settings = WorkerSettings("w", list(queues), concurrency, drain_ms, {"pid": 1}, has_others, **more)
         self.core = WorkerCore(settings, handlers or create_handlers(), self.clock, SeededRandom(7))
         self.log_events: list[tuple[str, dict[str, Any]]] = []
         self.started: list[RunningAttempt] = []

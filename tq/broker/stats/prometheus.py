@@ -93,6 +93,7 @@ class _Worker:
     queues: Sequence[str]
     types: Sequence[str]
     stats: Mapping[str, Any]
+    info: Mapping[str, Any] = attrs.field(factory=dict)  # It affects only the text of a problem.
     more: Mapping[str, Any] = attrs.field(factory=dict)
 
 
