@@ -10,22 +10,23 @@ Only plain data is copied. An argument that contains anything else, such as a cl
 from __future__ import annotations
 
 import copy
+import dis
 import enum
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import tzinfo
-from inspect import GEN_CREATED, getattr_static, getgeneratorstate, unwrap
+from inspect import getattr_static, unwrap
 from itertools import islice
-from types import CodeType, GeneratorType
+from types import CodeType
 from typing import TYPE_CHECKING, Any, Final
 
 from tq.app.durable.step_keys import digest
+from tq.app.durable.step_streams import Streams
 from tq.app.serialization.pydantic_models import is_model
 from tq.app.serialization.roundtrip import field_names
 from tq.runtime.code_hash import hash_code
-from tq.verdicts import Fatal
 from tq.worker.durable.call_sites import CallSite
 from tq.worker.durable.unreadable import pause_at_changed_value
 
@@ -64,23 +65,22 @@ class StepArguments:
         self._latest: dict[int | str, Any] = {}  # The copies that the latest try has received.
         copies = dict(self._shared)
         slots: list[tuple[int | str, Any]] = [*enumerate(args), *kwargs.items()]
+        uncopied = []
         for slot, value in slots:
             if slot == 0 and names[:1] in (["self"], ["cls"]):
                 continue
             try:
                 if (original := _copy(value, copies)) is not value:
                     self._originals[slot] = original
-            except Exception:  # noqa: BLE001, S112  # The value may contain itself, or its class may refuse a copy.
-                continue
+            except Exception:  # noqa: BLE001  # The value may contain itself, or its class may refuse a copy.
+                uncopied.append(value)
+        self._streams = Streams(uncopied)
 
     def call(self, function: Callable[..., Any]) -> Any:
         """Make one try."""
         is_first_try, self._has_tried = not self._has_tried, True
-        if not is_first_try and any(map(_is_consumed, (*self._args, *self._kwargs.values()))):
-            raise Fatal(
-                "cannot try the step again, because the failed try has consumed a generator among its arguments. "
-                "Pass a list, or create the generator inside the step."
-            )
+        if not is_first_try:
+            self._streams.rewind()
         if is_first_try and not self._is_strict:
             return function(*self._args, **self._kwargs)
         copies = dict(self._shared)
@@ -96,10 +96,6 @@ class StepArguments:
                     continue
             return slot if isinstance(slot, str) else self._names[slot] if slot < len(self._names) else "*args"
         return None
-
-
-def _is_consumed(value: object) -> bool:
-    return type(value) is GeneratorType and getgeneratorstate(value) != GEN_CREATED
 
 
 def _resource_parts(resource: object) -> Iterator[object]:
@@ -191,13 +187,28 @@ def _has_new_attribute(original: Any, value: Any, fields: Mapping[str, Any]) -> 
     """Return whether an attribute that is not a field was assigned on the copy, other than to fill a cache."""
     before = _read_attributes(original)
     for name, item in _read_attributes(value).items():
-        is_lazy = name.startswith("_") and before.get(name) is None
+        is_lazy = name.startswith("_") and before.get(name) is None and _is_cache(type(value), name, item)
         is_cached_property = hasattr(getattr_static(type(value), name, None), "__get__")
         if name in fields or is_lazy or is_cached_property:
             continue
         if name not in before or not _is_same(before[name], item):
             return True
     return False
+
+
+def _is_cache(cls: type, name: str, item: Any) -> bool:
+    """Return whether a private attribute holds no data, or is set by a method that also reads it."""
+    try:
+        _copy(item, {})
+    except Exception:  # noqa: BLE001  # It is a client or the like, as for an argument.
+        return True
+    members = [member for base in cls.__mro__ for member in vars(base).values()]
+    codes = [_code_of(member.fget if isinstance(member, property) else member) for member in members]
+    return any(
+        len({each.opname for each in dis.get_instructions(code) if each.argval == name}) > 1
+        for code in codes
+        if code is not None and name in code.co_names
+    )
 
 
 def _read_attributes(value: Any) -> dict[str, Any]:
@@ -232,5 +243,5 @@ def pause_if_unfixed(
     pause_at_changed_value(step_log, digest(b"changed argument\0", key), name, problem)
 
 
-def _code_of(function: Callable[..., Any]) -> CodeType | None:
+def _code_of(function: Any) -> CodeType | None:
     return getattr(unwrap(function), "__code__", None)

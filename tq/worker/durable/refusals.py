@@ -44,7 +44,9 @@ def refuse(
     step_log, error, site = context.step_log, InvalidState(message, detail={MISPLACED: True}), site or current_site()
     is_replayed = step_log is not None and CURRENT_STEP.get() is None
     if step_log is not None and is_replayed and step_log.history.is_strict:
-        if pause_at(step_log, name, error, site=site) and context.channel is not None:
+        # A blocking call cannot wait for running steps, so a task group would cancel them at every try on a timer.
+        is_bug = can_raise and not is_discarded and not step_log.is_idle()
+        if pause_at(step_log, name, error, site=site, is_bug=is_bug) and context.channel is not None:
             context.channel.suspend(context)
         if can_raise and (step_log.is_idle() or not is_discarded):
             raise Stopped

@@ -1,7 +1,9 @@
 """A mistake pauses its task before it has an effect, and a bug or an expired wait compensates only when it should."""
 
 import asyncio
+import csv
 import gc
+import io
 from collections import defaultdict, deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -230,6 +232,18 @@ class Model(pydantic.BaseModel, extra="allow"):
     _status: str = "new"
     _client: Any = None
 
+    _receipt: str | None = None
+    _total: int | None = None
+
+    def mark_paid(self) -> None:
+        self._receipt = "r-1"
+
+    @property
+    def total(self) -> int:
+        if self._total is None:
+            self._total = sum(self.items)
+        return self._total
+
     @cached_property
     def size(self) -> int:
         return len(self.items)
@@ -250,6 +264,8 @@ CHANGES = {
     "field": (Cart, lambda value: setattr(value, "total", 1)),
     "attribute": (Cart, lambda value: setattr(value, "receipt", "a")),
     "private": (Model, lambda value: setattr(value, "_status", "paid")),
+    "private that was None": (Model, Model.mark_paid),
+    "new private": (Cart, lambda value: setattr(value, "_receipt", {"id": 1})),
     "extra": (Model, lambda value: setattr(value, "note", "a")),
     **{
         cls.__name__: (lambda cls=cls: cls(items=[]), lambda value: value.items.append(1))
@@ -285,12 +301,12 @@ def test_step_may_fill_the_caches_of_an_argument():
     @step(name="read")
     async def read(model: Model) -> int:
         model._client = object()
-        return model.size
+        return model.size + model.total
 
     async def job() -> int:
-        return await read(Model(items=[1]))
+        return await read(Model(items=[2]))
 
-    assert Deployment().completes(job) == 1
+    assert Deployment().completes(job) == 3
 
 
 @pytest.mark.parametrize("ending", ["error", "last try", "cancellation"])
@@ -426,7 +442,7 @@ def test_undecodable_arguments_pause_a_started_task(old_fields):
 # ---- Other branches ----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("mistake", ["pause_on", "direct call", "discarded step", "changed argument"])
+@pytest.mark.parametrize("mistake", ["pause_on", "direct call", "blocking call", "discarded step", "changed argument"])
 @pytest.mark.parametrize("runtime", ["asyncio", "trio"])
 def test_pause_lets_sibling_steps_finish(mistake, runtime):
     @step(name="edit")
@@ -446,6 +462,8 @@ def test_pause_lets_sibling_steps_finish(mistake, runtime):
             await anyio.sleep(1)
             if mistake == "discarded step":
                 shop.do()
+            if mistake == "blocking call":
+                shop.mail()
             await (shop.amail() if mistake == "direct call" else edit([]))
 
     shop = Shop(body, pause_on=AttributeError, runtime=runtime)
@@ -581,21 +599,36 @@ def test_key_of_another_type_pauses_until_it_is_free(is_caught):
     assert shop.effects == ["charge", "holder", *["mail"] * (not is_caught)]
 
 
-@pytest.mark.parametrize(("reads", "state"), [(0, "completed"), (1, "dead"), (9, "dead")])
-def test_retried_step_never_gets_the_rest_of_a_generator(reads, state):
+STREAMS = {
+    "generator": lambda: (line for line in "abcd"),
+    "list iterator": lambda: iter([*"abcd"]),
+    "map": lambda: map(str, "abcd"),
+    "csv": lambda: csv.reader("abcd"),
+    "csv with header": lambda: csv.DictReader("xabcd"),
+    "text": lambda: io.StringIO("a\nb\nc\nd\n"),
+    "bytes": lambda: io.BufferedReader(io.BytesIO(b"a\nb\nc\nd\n")),
+}
+
+
+@pytest.mark.parametrize("reads", [0, 1, 9])
+@pytest.mark.parametrize("kind", STREAMS)
+def test_retried_step_never_gets_the_rest_of_a_stream(kind, reads):
     app, tries = App(), []
 
-    @step(name="add", key="all", retry=Retry(max_attempts=2))
-    def add(rows) -> int:
+    @step(name="count", key="all", retry=Retry(max_attempts=2, backoff_base=0.01))
+    def count(rows) -> int:
         tries.append(rows)
         if len(tries) == 1:
             list(islice(rows, reads))
             raise OSError
-        return sum(rows)
+        return len(list(rows))
 
-    total = app.durable_task(name="total")(lambda: add(row for row in range(4)))
+    total = app.durable_task(name="total")(lambda: count(STREAMS[kind]()))
     with memory_broker(check=False) as broker:
         broker.run(app)
         handle = total.submit()
         broker.run_until_done()
-        assert handle.status().state == state
+        if kind in ("text", "bytes") or (reads == 0 and kind != "map"):
+            assert handle.result() == 4
+        else:
+            assert (handle.status().state, len(tries)) == ("dead", 1)
