@@ -6,10 +6,18 @@ import os
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 BROKER_UID = 7379
+
+
+@pytest.fixture(autouse=True)
+def restored_environment() -> Iterator[None]:
+    """Undo the variables that a command, such as ``tq dev``, sets for its child processes."""
+    with mock.patch.dict(os.environ):
+        yield
 
 
 @pytest.fixture
