@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from opentelemetry.sdk.trace import TracerProvider
 
 from tests.support.outbox import begin_outbox
 from tests.unit.contrib.outbox.fixtures import app, arguments, broker, connection, double, rows, url
 from tq import group
+from tq.contrib.opentelemetry import TracingClient
 from tq.contrib.outbox import Relay, relay
 from tq.errors import ConfigError, Unsupported
 
@@ -65,13 +67,15 @@ KEYED = {
 }
 
 
+@pytest.mark.parametrize("is_traced", [False, True])
 @pytest.mark.parametrize("submit", KEYED.values(), ids=KEYED)
-def test_repeated_idempotency_key_returns_the_existing_id(url, broker, connection, submit):
+def test_repeated_idempotency_key_returns_the_existing_id(url, broker, connection, submit, is_traced):
     ids = []
-    for key in ("a", "a", "b"):
-        with connection, begin_outbox(connection):
-            ids.append(submit(key).id)
-        Relay(url, app).send()
+    with app.use(broker.new_client(middleware=[TracingClient(TracerProvider())] * is_traced)):
+        for key in ("a", "a", "b"):
+            with connection, begin_outbox(connection):
+                ids.append(submit(key).id)
+            Relay(url, app).send()
     assert ids[0] == ids[1] != ids[2]
     assert None not in broker.client.states(ids)
     assert connection.execute("SELECT count(*) FROM tq_outbox").fetchone() == (0,)
