@@ -25,16 +25,17 @@ class IncludedModules:
         self._log = OnceLogger()
 
     def import_all(self) -> None:
-        """Import the modules in order. Raises ``ConfigError`` if one does not exist. Their own exceptions propagate."""
+        """Import the modules in order. Their own exceptions propagate.
+
+        Raises ``ConfigError`` if one does not exist, or declares tasks only on other apps.
+        """
         for name in self._names:
             apps = _list_declaring_apps(_import(name))
             if apps and self._app not in apps:
-                self._log.warn(
-                    name,
-                    "tq: `App(include=...)` lists the module %s, but that module declares its tasks on another app, "
-                    "so this app has neither those tasks nor their schedules. Import this app in that module instead "
-                    "of creating a second one.",
-                    name,
+                raise ConfigError(
+                    f"`App(include=...)` lists the module {name!r}, but that module declares its tasks on another app, "
+                    "so neither those tasks nor their schedules would run. Import this app in that module instead of "
+                    "creating a second one. If this app is in the script that you run, move it to its own module."
                 )
 
     def import_until(self, is_declared: Callable[[], bool]) -> None:

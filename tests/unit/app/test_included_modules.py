@@ -93,6 +93,25 @@ def test_error_of_an_included_module_is_reported(project: Project, code: str, er
         load_or_explain("included.jobs")
 
 
+SECOND_APP = "from tq import App\nother = App()\n"
+
+
+@pytest.mark.parametrize("decorator", ["@other.task", "@other.durable_task", '@other.cron("@hourly")\n@other.task'])
+@pytest.mark.parametrize("start", [start_test_worker, lambda _app: load_or_explain("included.jobs")])
+def test_module_of_another_app_fails_at_startup(
+    project: Project, decorator: str, start: Callable[[App], object]
+) -> None:
+    with pytest.raises(ConfigError, match=r"'included.reports'.*another app"):
+        start(project(reports=f"{SECOND_APP}{decorator}\ndef lost() -> None: ..."))
+
+
+@pytest.mark.parametrize("code", [SECOND_APP, f"{REPORTS}{SECOND_APP}@other.task\ndef foreign() -> None: ..."])
+def test_included_module_may_also_have_a_second_app(project: Project, code: str) -> None:
+    app = project(reports=code)
+    app.task(name="own")(lambda: None)
+    start_test_worker(app)
+
+
 @pytest.mark.parametrize("include", ["shop.tasks", None, [""], [".tasks"], ["shop/tasks.py"], [sys]])
 def test_invalid_include_is_rejected(include: Any) -> None:
     with pytest.raises(InvalidRequest, match="include"):
@@ -162,17 +181,6 @@ def test_result_is_readable_without_the_workers_libraries(project, caplog, code)
     app = project(reports=code)
     assert [read_foreign_result(app) for _ in range(2)] == ["2030-01-31"] * 2
     assert [record.args[0] for record in caplog.records if record.name == "tq.app"] == ["included.reports"]
-
-
-OWN_APP = "import tq; other = tq.App()\n@other.task\ndef foreign(): ...\n"
-
-
-@pytest.mark.parametrize(("code", "count"), [(OWN_APP, 1), (OWN_APP + REPORTS, 0), (REPORTS, 0), ("", 0)])
-def test_module_with_only_another_apps_tasks_gets_a_warning(project, caplog, code, count):
-    app = project(reports=code)
-    app.task(name="own")(lambda: None)
-    start_test_worker(app)
-    assert [record.args for record in caplog.records if record.name == "tq.app"] == [("included.reports",)] * count
 
 
 def test_schedule_of_a_file_with_two_names_gets_a_warning(project, tmp_path, caplog):
