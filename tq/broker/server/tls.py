@@ -242,7 +242,7 @@ def _check_chain(server: ssl.SSLContext, tls: TlsSection) -> str | None:
 
 
 def _check_strict(server: ssl.SSLContext, files: CertificateFiles) -> str | None:
-    """Return a warning if the certificate or its CA fails the RFC 5280 checks that Python 3.13 enables, or None."""
+    """Return a warning if the certificate or its CA fails the RFC 5280 checks of Python's clients, or None."""
     client = _test_client_context(files)
     client.check_hostname = False
     client.verify_flags |= ssl.VerifyFlags.VERIFY_X509_STRICT
@@ -250,9 +250,8 @@ def _check_strict(server: ssl.SSLContext, files: CertificateFiles) -> str | None
         _handshake_in_memory(server, client)
     except ssl.SSLCertVerificationError as error:
         return (
-            f"it fails the strict checks of Python 3.13 and later ({error.verify_message}, in "
-            f"{files.ca or files.cert}). Before you upgrade clients to such a version, create a new CA and new "
-            "certificates with `tq certs`"
+            f"it fails the strict X.509 checks of tq's clients and workers ({error.verify_message}, in "
+            f"{files.ca or files.cert}). Create a new CA and new certificates with `tq certs`"
         )
     return None
 

@@ -146,7 +146,7 @@ def test_missing_intermediate_certificate_causes_a_warning(tmp_path: Path) -> No
 
 
 def test_ca_that_newer_python_rejects_causes_a_warning(tmp_path: Path) -> None:
-    """Python 3.13 requires a key usage in CA certificates, which a plain ``openssl req -x509`` omits."""
+    """A client requires a key usage in CA certificates, which a plain ``openssl req -x509`` omits."""
     ca_key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "old CA")])
     now = datetime.now(UTC)
@@ -172,7 +172,7 @@ def test_ca_that_newer_python_rejects_causes_a_warning(tmp_path: Path) -> None:
     actual: list[str] = []
     tls.client_context(attrs.evolve(CONFIG, tls=TlsSection(*files)), actual.append)
     (reported,) = actual
-    assert "Python 3.13" in reported
+    assert "strict X.509" in reported
     assert "key usage" in reported
 
 
