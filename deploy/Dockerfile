@@ -3,7 +3,7 @@
 # The default image runs a broker. For workers, add --target worker -t tq-worker, start your own image with
 # FROM tq-worker, and COPY your code.
 
-ARG BASE=docker.io/library/python:3.13-slim
+ARG BASE=docker.io/library/python:3.15-slim
 
 FROM ${BASE} AS build
 WORKDIR /src

@@ -39,6 +39,6 @@ def run_tests(resolution: str, python_version: str) -> bool:
 
 
 if __name__ == "__main__":
-    oldest, *_, newest = supported_pythons()
-    results = [run_tests("lowest-direct", oldest), run_tests("highest", newest)]
+    pythons = supported_pythons()
+    results = [run_tests("lowest-direct", pythons[0]), run_tests("highest", pythons[-1])]
     sys.exit(not all(results))

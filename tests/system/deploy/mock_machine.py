@@ -1,7 +1,7 @@
 """A machine on which the real deploy/install.sh runs in a fraction of a second.
 
 The machine is a private mount and network namespace. The real root file system is read-only there, and everything that
-the script changes is in memory. systemd, SSH, apt, Python and tq are the shell scripts in ``PROGRAMS``.
+the script changes is in memory. systemd, SSH, Python and tq are the shell scripts in ``PROGRAMS``.
 """
 
 from __future__ import annotations
@@ -28,33 +28,43 @@ PROGRAMS = {
     "ssh": 'exec sh -c "$3"',
     "sleep": "",
     "sync": "",
-    "apt-get": "exit 1",
-    # /run/python has the version of the system's Python. Packages are installed for one version, as in a real one.
+    # /run/python has the version of the system's Python. A copy with a version in its name keeps that version.
+    # Packages are installed for one version, as in a real one.
     "python3": """
-        version=$(cat /run/python) packages=${0%/bin/*}/lib/python$(cat /run/python)/site-packages
+        version=$(realpath "$0" | sed -n 's,.*/python\\(3\\.[0-9]*\\)$,\\1,p')
+        version=${version:-$(cat /run/python)}
+        packages=${0%/bin/*}/lib/python$version/site-packages
         case "$1 ${2-} ${3-}" in
         '--version  ') echo "Python $version.0" ;;
         '-m venv '*)
             mkdir -p "$3/bin" "$3/lib/python$version/site-packages/pip"
             echo "version = $version.0" >"$3/pyvenv.cfg"
-            ln -s /run/home/bin/python3 "$3/bin/python" ;;
+            ln -s "$0" "$3/bin/python" ;;
         '-m pip install')
-            [ -d "$packages/pip" ] && [ ! -e /run/pip-fails ] && mkdir -p "$packages/tq" &&
+            [ -d "$packages/pip" ] && [ ! -e /run/pip-fails ] && rm -rf "$packages"/tq-* "${0%/*}/tq" &&
+                mkdir "$packages/tq-$(sed -n 's/^version = //p' source/pyproject.toml).dist-info" &&
                 cp /run/home/tq "${0%/*}/tq" ;;
         '-m pip check') [ -d "$packages/pip" ] ;;
-        '-c import ensurepip ') ;;
+        '-c import ensurepip ') [ ! -e /run/no-ensurepip ] ;;
+        '-c import ctypes, ssl ') ;;
+        *sys.executable*) echo "$0" ;;
         *) exec /usr/bin/python3 "$@" ;;
         esac
     """,
 }
 TQ = """
-    [ -d "$(dirname "$(realpath "$0")")/../lib/python$(cat /run/python)/site-packages/tq" ] || exit 1
-    [ "$1" != --version ] || echo tq 99.0.0
+    bin=$(dirname "$(realpath "$0")")
+    cd "$bin/../lib/python$("$bin/python" --version | cut -c 8-11)/site-packages" && [ -d tq-* ] || exit 1
+    [ "$1" != --version ] || basename tq-* .dist-info | tr - ' '
 """
+PROJECT = 'version = {}\nrequires-python = ">={}"\n'
+RELEASES = {"0.13.0": "3.11", "0.14.0": "3.11", "0.15.0": "3.15"}
+"""The clone's tags, with the Python that each one needs. The last one is checked out."""
 BOOT = f"""
     mount -t tmpfs -o mode=755 tmpfs /run
     cp -a . {HOME}
     cd {HOME}
+    chmod 755 .
     mount -o remount,bind,ro /
     for path in /etc /usr; do
         mkdir -p /run/upper$path /run/work$path
@@ -64,8 +74,11 @@ BOOT = f"""
     rm -rf /etc/tq
     mkdir -p /run/systemd/system /usr/local/bin /var/lib
     touch /etc/debian_version
-    echo 3.11 >/run/python
-    git -C clone init --quiet; (cd clone; git add .; {COMMIT}) >/dev/null
+    echo 3.15 >/run/python
+    git -C clone init --quiet
+    for release in {" ".join(RELEASES)}; do
+        (cd clone; cp ../$release pyproject.toml; git add .; {COMMIT}; git tag $release) >/dev/null
+    done
     echo ready
     read -r _line
 """
@@ -112,7 +125,9 @@ def mock_machine(home: Path) -> Iterator[MockMachine]:
         (home / name).chmod(0o755)
     shutil.copytree(ROOT / "deploy/systemd", home / "clone/deploy/systemd")
     shutil.copy(ROOT / "deploy/install.sh", home / "clone/deploy")
-    for name in ("pyproject.toml", "README.md", "LICENSE", "tq"):
+    for release, python in RELEASES.items():
+        (home / release).write_text(PROJECT.format(release, python))
+    for name in ("README.md", "LICENSE", "tq"):
         (home / "clone" / name).touch()
     command = ["unshare", "--mount", "--net", "--propagation=private", "sh", "-ec", BOOT]
     with subprocess.Popen(command, cwd=home, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as holder:

@@ -66,16 +66,107 @@ def test_manual_installation_is_kept_and_reported(machine: MockMachine) -> None:
     assert machine.run("ls -d /opt/tq-environments/*.old") in output
 
 
+OLD_PYTHON = "echo 3.11 > /run/python"
+FILES = "find /opt /var/lib /usr/local/bin /usr/local/lib /etc/tq -ls 2>/dev/null || true"
+
+
+def add_python(directory: str, name: str = "python3.15") -> str:
+    return f"install -D /run/home/bin/python3 {directory}/{name}; PATH={directory}:$PATH"
+
+
+UNUSABLE_PYTHONS = {  # The machine's setup, and a part of the error.
+    "old": (OLD_PYTHON, "Python 3.15"),
+    "in a home": (f"{OLD_PYTHON}; mount -t tmpfs tmpfs /home; {add_python('/home/ada/bin')}", "hides /home"),
+    "link into a home": (
+        f"{OLD_PYTHON}; mount -t tmpfs tmpfs /root; ({add_python('/root/bin')}); ln -s /root/bin/* /run/home/bin",
+        "hides /root",
+    ),
+    "private": (f"{OLD_PYTHON}; {add_python('/srv/python')}; chmod 700 /srv/python", "/srv/python/python3.15"),
+    "without ensurepip": ("touch /run/no-ensurepip", "python3.15-venv"),
+}
+
+
 @pytest.mark.parametrize("command", ["install.sh", "install.sh single", CREATE])
 def test_old_python_is_rejected_before_any_change(machine: MockMachine, command: str) -> None:
-    assert "3.11" in machine.fail(f"echo 3.10 > /run/python; {command}")
+    assert "3.15" in machine.fail(f"{OLD_PYTHON}; {command}")
     assert machine.run("find /opt /var/lib /usr/local/bin -mindepth 1; test ! -e /etc/tq") == ""
+
+
+@pytest.mark.parametrize(("setup", "reason"), UNUSABLE_PYTHONS.values(), ids=UNUSABLE_PYTHONS)
+def test_upgrade_without_a_usable_python_changes_nothing(machine: MockMachine, setup: str, reason: str) -> None:
+    install_old_release(machine)
+    before = machine.run(FILES)
+    assert reason in machine.fail(f"{setup}; {UPGRADE}")
+    assert machine.run(FILES) == before
+
+
+@pytest.mark.parametrize(
+    ("setup", "version"),
+    [
+        ("echo 3.16 > /run/python", "3.16"),
+        (f"echo 3.16 > /run/python; {add_python('/srv/a')}", "3.15"),
+        (f"{OLD_PYTHON}; {add_python('/srv/a')}; {add_python('/srv/b')}; chmod 700 /srv/b", "3.15"),
+    ],
+)
+def test_first_usable_python_is_chosen(machine: MockMachine, setup: str, version: str) -> None:
+    machine.run(f"{setup}; install.sh; {AS_WORKER} /opt/tq/bin/tq --version")
+    assert machine.run("ls /opt/tq/lib") == f"python{version}"
+
+
+def install_old_release(machine: MockMachine, release: str = "0.14.0", *, is_manual: bool = False) -> None:
+    """Install a release and the package ``shop`` with Python 3.11, which stays whatever the system's Python is."""
+    path = "/opt/tq" if is_manual else "/opt/tq-environments/old"
+    machine.run(f"""
+        {add_python("/srv/old", "python3.11")}; python3.11 -m venv {path}; cp tq {path}/bin
+        mkdir {path}/lib/python3.11/site-packages/{{shop,tq-{release}.dist-info}}
+        [ -e /opt/tq ] || {{ ln -s {path} /opt/tq; touch {path}/.tq-install-old; }}
+    """)
+
+
+@pytest.mark.parametrize("is_manual", [False, True])
+def test_older_python_is_replaced_and_a_rollback_returns_to_it(machine: MockMachine, is_manual: bool) -> None:
+    state = "/opt/tq/bin/tq --version; cd /opt/tq/lib; ls; find -name shop -printf %f"
+    install_old_release(machine, is_manual=is_manual)
+    for _round in range(2):
+        output = machine.run(UPGRADE)
+        assert machine.run("ls -d /opt/tq/.tq-older-python/lib/*/*/shop | xargs realpath").split("/lib/")[0] in output
+        machine.run(UPGRADE)
+        assert machine.run(state).split() == ["tq", "0.15.0", "python3.15"]
+        machine.run(f"{UPGRADE} 0.14.0; {UPGRADE} 0.14.0")
+        assert machine.run(state).split() == ["tq", "0.14.0", "python3.11", "shop"]
+
+
+def test_rollback_keeps_the_new_python_if_the_older_one_is_gone(machine: MockMachine) -> None:
+    install_old_release(machine)
+    machine.run(f"{UPGRADE}; rm -r /srv/old; {UPGRADE} 0.14.0")
+    assert machine.run("/opt/tq/bin/tq --version; ls /opt/tq/lib").split() == ["tq", "0.14.0", "python3.15"]
+
+
+@pytest.mark.parametrize(
+    ("installed", "command"),
+    [
+        ("0.13.0", UPGRADE),
+        ("0.9.0", UPGRADE),
+        ("0.13.0", f"rm -r /srv/old; {UPGRADE}"),
+        ("0.13.0", "install.sh single"),
+    ],
+)
+def test_release_before_0_14_is_not_upgraded(machine: MockMachine, installed: str, command: str) -> None:
+    install_old_release(machine, installed)
+    before = machine.run(FILES)
+    assert f"tq {installed} is installed" in machine.fail(command)
+    assert machine.run(FILES) == before
+
+
+def test_release_before_0_14_is_not_installed(machine: MockMachine) -> None:
+    assert "0.13.0" in machine.fail(f"install.sh; {UPGRADE} 0.13.0")
+    assert machine.run("/opt/tq/bin/tq --version") == "tq 0.15.0"
 
 
 @pytest.mark.parametrize("install", ["install.sh", "python3 -m venv /opt/tq"])
 @pytest.mark.parametrize("change", ["true", "ln -sf /usr/bin/missing /opt/tq/bin/python"], ids=["replaced", "removed"])
 def test_upgrade_rebuilds_the_environment_for_a_new_python(machine: MockMachine, install: str, change: str) -> None:
-    machine.run(f"{install}; touch /opt/tq/lib/python3.11/site-packages/shop; echo 3.13 > /run/python; {change}")
+    machine.run(f"{install}; touch /opt/tq/lib/python3.15/site-packages/shop; echo 3.16 > /run/python; {change}")
     assert "install.sh upgrade" in machine.fail("install.sh")
     output = machine.run(UPGRADE)
     machine.run(f"{UPGRADE}; /usr/local/bin/tq --version")
