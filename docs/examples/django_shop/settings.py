@@ -4,8 +4,6 @@ import os
 import sys
 from pathlib import Path
 
-import django
-
 SECRET_KEY = "only-for-this-example"
 ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
 TIME_ZONE = "Europe/Berlin"
@@ -23,13 +21,8 @@ LOGIN_REDIRECT_URL = "/tq/"
 
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions"]
 INSTALLED_APPS += ["tq.contrib.django", "store"]
-if django.VERSION < (6,):
-    INSTALLED_APPS += ["django_tasks"]
 
-if django.VERSION >= (6, 1):
-    MAILERS = {"default": {"BACKEND": "django.core.mail.backends.console.EmailBackend"}}
-else:
-    EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
+MAILERS = {"default": {"BACKEND": "django.core.mail.backends.console.EmailBackend"}}
 
 DATABASES = {
     "default": {

@@ -91,7 +91,7 @@ def collect_default(location: str, name: str, default: object) -> None:
 def collect_modules() -> None:
     from django.conf import settings
 
-    settings.configure(INSTALLED_APPS=["django_tasks"])
+    settings.configure()
     for name in MODULES:
         module = import_module(name)
         public = getattr(module, "__all__", None) or [

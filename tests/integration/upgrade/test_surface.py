@@ -44,6 +44,7 @@ REMOVED = {
         "tq.Workflow": "asubmit_as submit_as",
         "tq.contrib.celery": "Shaped",
         "tq.contrib.celery.Celery": "has_stand_in",
+        "tq.contrib.django.TqBackend": "save_metadata",
         "tq.testing.Worker": "notes",
         "tq.worker.context": "Aside Channel Teller is_last waiting working",
         "tq.worker.context.Context": _CONTEXT,

@@ -8,6 +8,7 @@ from uuid import UUID
 
 import grpc
 import pytest
+from django.tasks import task, task_backends
 from google.protobuf import descriptor_pb2, message_factory
 
 from tests.integration.cluster.conftest import shared_sandbox
@@ -19,7 +20,6 @@ from tests.unit.contrib import django_site
 from tq import App, Client
 from tq.app.options import DECLARATION_OPTIONS, EXECUTION_OPTIONS
 from tq.contrib.django import options, task_options
-from tq.contrib.django.framework import framework
 from tq.contrib.outbox import Relay, create_tables
 from tq.model.task_spec import parse
 from tq.statemachine.tasks.task import unpack
@@ -117,8 +117,8 @@ class Submitter:
     def django(self, name):
         declared = declared_options(App(), name, name.rpartition(".")[2])
         supported = {option: declared[option] for option in declared.keys() & task_options.SUPPORTED_OPTIONS}
-        with framework.task_backends["default"].app.use(self.connection):
-            return framework.task(options(**supported)(send)).enqueue(name).id
+        with task_backends["default"].app.use(self.connection):
+            return task(options(**supported)(send)).enqueue(name).id
 
     @staticmethod
     def _payload(name):

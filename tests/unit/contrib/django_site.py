@@ -21,7 +21,7 @@ if not settings.configured:
     settings.configure(
         DATABASES=dict(zip(("default", "other"), DATABASES, strict=True)),
         USE_TZ=True,
-        INSTALLED_APPS=["tq.contrib.django", *(["django_tasks"] if django.VERSION < (6,) else [])],
+        INSTALLED_APPS=["tq.contrib.django"],
         TASKS=TASKS,
         TQ_OUTBOX=None,  # Most tests create no tables.
     )

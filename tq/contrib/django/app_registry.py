@@ -17,10 +17,10 @@ from typing import Any, Final
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
+from django.tasks import task_backends
 
 from tq.contrib.django.backend_app import DjangoApp
 from tq.contrib.django.backend_options import BACKEND_OPTIONS
-from tq.contrib.django.framework import framework
 
 EXTRA_APPS_MAX: Final = 32  # Per alias. An older app keeps working, but new backends no longer share it.
 
@@ -51,12 +51,12 @@ def choose_app(
 
 def load_app(alias: str) -> DjangoApp:
     """Return the app of an alias with the current settings, even if those select another kind of backend."""
-    app, backend = _get_app(alias), framework.task_backends[alias]  # Creating a tq backend configures its app.
+    app, backend = _get_app(alias), task_backends[alias]  # Creating a tq backend configures its app.
     app.has_backend |= getattr(backend, "app", None) is app  # Django may not have replaced the backend yet.
     if not app.has_backend:
         app.close()
         if not app.is_configured:
-            options = framework.task_backends.settings[alias].get("OPTIONS", {})
+            options = task_backends.settings[alias].get("OPTIONS", {})
             known = {name: options[name] for name in options.keys() & BACKEND_OPTIONS}
             app.configure(backend.queues, known, has_backend=False)
     return app
@@ -77,7 +77,7 @@ def _outline(value: Any) -> Any:
 
 def _follow_settings(setting: str, **_: Any) -> None:
     if setting == "TASKS":
-        for alias in _APPS.keys() & framework.task_backends.settings.keys():
+        for alias in _APPS.keys() & task_backends.settings.keys():
             _APPS[alias].has_backend = False
             with suppress(ImproperlyConfigured):  # Django raises it again when the backend is used.
                 load_app(alias)

@@ -7,9 +7,10 @@ from collections.abc import Iterable
 from traceback import format_exception
 from typing import Any, Final
 
+from django.tasks import TaskContext, TaskResult, TaskResultStatus, task_backends
+from django.tasks.base import TaskError
 from django.utils import timezone
 
-from tq.contrib.django.framework import SUCCESSFUL, base, create_result, framework
 from tq.contrib.django.results import get_enqueue_time
 from tq.contrib.django.task_encoding import apply_submit_options, set_frozen_fields
 from tq.model.enums import FAIL
@@ -32,10 +33,10 @@ class Attempt:
         # `context.attempt` starts at 1 and does not count the attempts whose worker crashed.
         earlier_attempts = context.attempt + context.crashes - 1
         now = timezone.now()
-        self.result = create_result(
+        self.result = TaskResult(
             task=apply_submit_options(task, alias, context.queue, context.headers),
             id=context.id,
-            status=base.TaskResultStatus.RUNNING,
+            status=TaskResultStatus.RUNNING,
             enqueued_at=get_enqueue_time(context.id) or now,
             started_at=None if earlier_attempts else now,
             finished_at=None,
@@ -47,13 +48,13 @@ class Attempt:
             # Django counts attempts by the length of this list.
             worker_ids=[""] * earlier_attempts + [os.environ.get(WORKER_NAME_VARIABLE, "")],
         )
-        self._sender = type(framework.task_backends[alias])
+        self._sender = type(task_backends[alias])
         self._is_dry_run = context.step_log is not None and context.step_log.is_dry_run
 
     def call(self) -> Any:
         """Call the task's function."""
         result = self.result
-        context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
+        context = [TaskContext(task_result=result)] if result.task.takes_context else []
         return result.task.func(*context, *result.args, **result.kwargs)
 
     def send(self, signal: Any) -> None:
@@ -69,7 +70,9 @@ class Attempt:
         # Only the broker can tell whether the result of an interrupted attempt still counts. See `LateSignals`.
         if self.context.cancelled or outcome_of_result("", encoded).kind == FAIL or not claim_signal(self.context):
             return False
-        set_frozen_fields(self.result, status=SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
+        set_frozen_fields(
+            self.result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=value
+        )
         return True
 
     def finish_with_error(self, error: BaseException) -> bool:
@@ -83,8 +86,8 @@ class Attempt:
         return True
 
     def fail(self, exception_path: str, traceback: str) -> None:
-        self.result.errors.append(base.TaskError(exception_class_path=exception_path, traceback=traceback))
-        set_frozen_fields(self.result, status=base.TaskResultStatus.FAILED, finished_at=timezone.now())
+        self.result.errors.append(TaskError(exception_class_path=exception_path, traceback=traceback))
+        set_frozen_fields(self.result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
 
 
 def claim_signal(context: AttemptContext) -> bool:

@@ -10,6 +10,7 @@ from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, Error, connections
+from django.tasks import task_backends
 
 from tq.app.django.tenants import public_schema
 from tq.contrib.django.default_outbox import has_default_outbox
@@ -31,7 +32,7 @@ _HINT: Final = (
 def check_outbox_table(**_: Any) -> list[checks.CheckMessage]:
     """Report that the outbox's database has no table for it."""
     alias = _find_used_alias()
-    if alias not in list(connections) or is_testing() or not _may_block_command():
+    if alias not in list(connections) or is_testing() or not may_block_command():
         return []
     try:
         if "tq_outbox" in connections[alias].introspection.table_names(include_views=True):
@@ -47,15 +48,13 @@ def _find_used_alias() -> Any:
     if not has_default_outbox() or not getattr(settings, "TASKS", None):
         return getattr(settings, "TQ_OUTBOX", None)
     try:
-        from tq.contrib.django.framework import framework
-
-        backends = framework.task_backends.all()
+        backends = task_backends.all()
     except ImportError, ImproperlyConfigured:  # The task framework's own check reports this.
         return None
     return DEFAULT_DB_ALIAS if any(getattr(backend, "uses_outbox", False) for backend in backends) else None
 
 
-def _may_block_command() -> bool:
+def may_block_command() -> bool:
     """Return False for a command that must work before ``migrate`` has run. Django does not name it to a check."""
     modules = [frame.f_globals.get("__name__", "") for frame, _line in walk_stack(None)]
     commands = [name.rpartition(".")[2] for name in modules if ".management.commands." in name]

@@ -8,9 +8,8 @@ from importlib import import_module
 from typing import Any
 
 from django.conf import settings
+from django.tasks import Task
 from django.utils.module_loading import autodiscover_modules, import_string
-
-from tq.contrib.django.framework import base
 
 
 def import_task_modules() -> None:
@@ -27,13 +26,13 @@ def find_task(path: str) -> Any:
     except ImportError:
         return None
     # The path can refer to the plain function if the task has another name, so search the imported tasks then.
-    return imported if isinstance(imported, base.Task) else find_imported_tasks().get(path)
+    return imported if isinstance(imported, Task) else find_imported_tasks().get(path)
 
 
 def find_imported_tasks() -> dict[str, Any]:
     """Return all Django tasks in the imported modules, by the paths of their functions."""
     tasks: dict[str, Any] = {}
-    for path, task in find_globals(base.Task):
+    for path, task in find_globals(Task):
         # Prefer the original task to a variant such as ``urgent = send.using(priority=50)``.
         if task.module_path not in tasks or task.module_path == path:
             tasks[task.module_path] = task
@@ -43,7 +42,7 @@ def find_imported_tasks() -> dict[str, Any]:
 def find_declared(task: Any) -> Any:
     """Return a task as its module declares it, without the changes of ``using()``."""
     declared: Any = getattr(sys.modules.get(task.func.__module__), task.func.__name__, task)
-    if not isinstance(declared, base.Task):
+    if not isinstance(declared, Task):
         declared = find_imported_tasks().get(task.module_path, task)
     return declared if declared.func is task.func else task
 

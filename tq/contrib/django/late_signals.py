@@ -12,11 +12,11 @@ from typing import Final
 
 import attrs
 from django.db import connections
+from django.tasks import signals, task_backends
 
 from tq.app.interfaces import AppInterface
 from tq.contrib.django.attempt import Attempt, claim_signal
 from tq.contrib.django.definition import DjangoDefinition
-from tq.contrib.django.framework import framework, signals
 from tq.contrib.django.results import build_task_result
 from tq.contrib.django.task_encoding import decode_arguments
 from tq.errors import BrokerUnavailable, InvalidRequest, NotFound, PermissionDenied
@@ -112,7 +112,7 @@ class LateSignals(Observer):
             return True
         if info.ended_at is not None:
             result = build_task_result(info, definition.alias, definition.codec)
-            signals.task_finished.send_robust(type(framework.task_backends[definition.alias]), task_result=result)
+            signals.task_finished.send_robust(type(task_backends[definition.alias]), task_result=result)
         return info.state != "running"
 
 

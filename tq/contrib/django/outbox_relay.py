@@ -12,6 +12,7 @@ from typing import Any
 
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
+from django.tasks import task_backends
 
 from tq.client.sync_client import Client
 from tq.contrib.django.outbox import get_outbox_alias
@@ -172,9 +173,7 @@ def get_relay_target(backend: str) -> Any:
     """
     backends = list(getattr(settings, "TASKS", {}))
     if backend in backends:
-        from tq.contrib.django.framework import framework
-
-        app = getattr(framework.task_backends[backend], "app", None)
+        app = getattr(task_backends[backend], "app", None)
         if app is not None:
             return app
     elif backend != "default":

@@ -14,14 +14,15 @@ from django.apps import apps
 if not apps.ready:
     django.setup()
 
+from django.tasks import task_backends
+
 from tq.contrib.django.discovery import import_task_modules
-from tq.contrib.django.framework import framework
 
 import_task_modules()
 
 
 def __getattr__(alias: str) -> Any:
     """Return the tq app of a ``TASKS`` backend, so that a worker can load it as ``tq.contrib.django.worker:ALIAS``."""
-    if alias not in framework.task_backends.settings:
+    if alias not in task_backends.settings:
         raise AttributeError(f"the TASKS setting has no backend {alias!r}")
-    return getattr(framework.task_backends[alias], "app", None)
+    return getattr(task_backends[alias], "app", None)

@@ -20,7 +20,6 @@ _LIBRARIES: Final = frozenset(
         "celery",
         "kombu",
         "django",
-        "django_tasks",
         "outcome",
         "pydantic_ai",
         "pydantic_graph",

@@ -5,19 +5,14 @@ import io
 import logging
 from contextlib import suppress
 
-import django
 from django.conf import settings
 from django.core.files.storage import default_storage
 from django.core.mail import send_mail
+from django.tasks import task
 
 from store.models import Order
 from tq import Retry, WaitTimeout, step
 from tq.contrib.django import app, options
-
-if django.VERSION >= (6,):
-    from django.tasks import task
-else:
-    from django_tasks import task
 
 PAYMENT_SECONDS = 3 * 86_400
 

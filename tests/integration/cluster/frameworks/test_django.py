@@ -5,14 +5,12 @@ from __future__ import annotations
 import socket
 import sys
 
-import django
 import pytest
 
 from tests.integration.cluster.pages import Reader, blocks
 from tests.integration.cluster.processes import ROOT, Sandbox
 
 PAGES = ROOT / "docs" / "integrations"
-HAS_TASKS = django.VERSION >= (6,)
 REPEATED_UPLOAD = """
 from fastapi.testclient import TestClient
 from tq.contrib.outbox import Relay, create_tables
@@ -39,8 +37,7 @@ def test_examples_work(sandbox: Sandbox) -> None:
 
 def test_worker_command_opens_the_metrics_endpoint(sandbox: Sandbox) -> None:
     (sandbox.folder / "settings.py").write_text(
-        f'INSTALLED_APPS = ["tq.contrib.django"{"" if HAS_TASKS else ", " + repr("django_tasks")}]\n'
-        'TASKS = {"default": {"BACKEND": "tq.contrib.django.TqBackend"}}\n'
+        'INSTALLED_APPS = ["tq.contrib.django"]\nTASKS = {"default": {"BACKEND": "tq.contrib.django.TqBackend"}}\n'
     )
     with socket.socket() as unreachable, socket.create_server(("127.0.0.1", 0)) as taken:
         unreachable.bind(("127.0.0.1", 0))
@@ -54,9 +51,8 @@ def test_worker_command_opens_the_metrics_endpoint(sandbox: Sandbox) -> None:
 
 def test_worker_command_reports_invalid_settings_and_options(sandbox: Sandbox) -> None:
     (sandbox.folder / "settings.py").write_text(
-        f'INSTALLED_APPS = ["tq.contrib.django"{"" if HAS_TASKS else ", " + repr("django_tasks")}]\n'
-        'TASKS = {"default": {"BACKEND": '
-        f'"{"django.tasks" if HAS_TASKS else "django_tasks"}.backends.dummy.DummyBackend"}}}}\n'
+        'INSTALLED_APPS = ["tq.contrib.django"]\n'
+        'TASKS = {"default": {"BACKEND": "django.tasks.backends.dummy.DummyBackend"}}\n'
     )
     for number, (arguments, message) in enumerate(
         [

@@ -22,7 +22,6 @@ from tests.support.programs import program
 from tq import Client
 from tq.bench.processes import start_all
 
-HAS_TASKS = sys.version_info >= (3, 12)  # pip then chooses Django 6.
 WAIT_S = 120
 
 
@@ -58,8 +57,6 @@ class Terminal:
         elif language == "Ctrl-C":
             assert self.running.pop(text).stop() == 0
         elif name := FILE_NAME.match(text):
-            if not HAS_TASKS:
-                text = text.replace("django.tasks", "django_tasks").replace("APPS += [", 'APPS += ["django_tasks", ')
             with (self.directory / name[1]).open("a") as file:
                 file.write(text)
         elif language != "sql":  # The shop has no tenants whose outbox tables need that repair.
@@ -73,8 +70,6 @@ class Terminal:
                 self.start("dev", f"{command} --listen {self.broker} --http {self.ui}", "session opened")
             case "gunicorn", *_:
                 self.start("web", command, "Listening at")
-            case "pip", "install", "django-tasks", *_ if HAS_TASKS:
-                pass
             case _:
                 done = subprocess.run(
                     command,

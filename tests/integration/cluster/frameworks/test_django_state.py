@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import sys
 
-import django
 import pytest
 
 from tests.integration.cluster.processes import ROOT, Sandbox, eventually
 from tests.support.postgresql import postgresql
 from tq import Client, Retry
 
-APPS = ["tq.contrib.django", "store", *(["django_tasks"] if django.VERSION < (6,) else [])]
+APPS = ["tq.contrib.django", "store"]
 TASKS = """
 import asyncio, uuid
 from contextlib import suppress
@@ -25,7 +24,7 @@ from django.utils import timezone, translation
 from tq import Retry, step
 from tq.app.streams import CURRENT_TRY
 from tq.contrib.django import app
-from tq.contrib.django.framework import framework
+from django.tasks import default_task_backend
 
 RETRY = Retry(max_attempts=2, backoff_base=0.01)
 
@@ -39,7 +38,7 @@ def activate(language):
 
 def read() -> dict:
     connection.cursor().execute("SELECT 1")
-    assert framework.default_task_backend.app is app
+    assert default_task_backend.app is app
     active = translation.get_language(), timezone.get_current_timezone_name(), \
 urls.get_urlconf(), urls.get_script_prefix()
     return {"active": list(active), "cache": vars(caches["default"]).setdefault("mark", uuid.uuid4().hex)}

@@ -5,19 +5,16 @@ from __future__ import annotations
 import json
 import sys
 
-import django
-
 from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Sandbox, eventually
 from tq import Client, Retry
 
-FRAMEWORK = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
-SETTINGS = f"""
-INSTALLED_APPS = {["tq.contrib.django", "store", *({FRAMEWORK} - {"django.tasks"})]}
-TASKS = {{"default": {{"BACKEND": "tq.contrib.django.TqBackend"}}}}
+SETTINGS = """
+INSTALLED_APPS = ["tq.contrib.django", "store"]
+TASKS = {"default": {"BACKEND": "tq.contrib.django.TqBackend"}}
 """
-TASKS = f"""
+TASKS = """
 import os, signal
-from {FRAMEWORK} import signals, task
+from django.tasks import signals, task
 from tq import Stopped, current
 from tq.contrib.django import app, options
 
@@ -40,7 +37,7 @@ def end(how):
 def record(task_result, **_):
     assert task_result.worker_ids[-1] == "named"
     with open("finished", "a") as file:
-        file.write(f"{{task_result.id}} {{task_result.status}}\\n")
+        file.write(f"{task_result.id} {task_result.status}\\n")
 
 signals.task_finished.connect(record)
 """

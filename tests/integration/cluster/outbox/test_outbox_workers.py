@@ -13,7 +13,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from threading import Event
 
-import django
 import psycopg
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -73,9 +72,9 @@ if __name__ == "__main__":
     execute_from_command_line(sys.argv)
 """
 SETTINGS = """
-DATABASES = {{"default": {{"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}}}}
-INSTALLED_APPS = ["tq.contrib.django", "store", *{apps}]
-TASKS = {{"default": {{"BACKEND": "tq.contrib.django.TqBackend"}}}}
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}}
+INSTALLED_APPS = ["tq.contrib.django", "store"]
+TASKS = {"default": {"BACKEND": "tq.contrib.django.TqBackend"}}
 """
 
 
@@ -224,8 +223,7 @@ def test_relay_survives_forks_and_reloads_and_releases_its_lease(sandbox, broker
     ],
 )
 def test_which_django_commands_run_a_relay(command, setting, has_relay, sandbox, broker, connection):
-    apps = [] if django.VERSION >= (6,) else ["django_tasks"]
-    (sandbox.folder / "settings.py").write_text(SETTINGS.format(apps=apps) + setting)
+    (sandbox.folder / "settings.py").write_text(SETTINGS + setting)
     (sandbox.folder / "manage.py").write_text(MANAGE)
     (sandbox.folder / "store").mkdir()
     (sandbox.folder / "store" / "__init__.py").touch()

@@ -8,7 +8,6 @@ import sys
 from contextlib import closing
 from typing import Any
 
-import django
 import pytest
 
 from tests.integration.cluster.processes import ROOT, Broker, Sandbox, tq
@@ -52,8 +51,8 @@ def count_down(number: int) -> None:
 """
 SETTINGS = """
 DEBUG = True
-INSTALLED_APPS = ["tq.contrib.django", "store", *{apps}]
-TASKS = {{"default": {{"BACKEND": "tq.contrib.django.TqBackend"}}}}
+INSTALLED_APPS = ["tq.contrib.django", "store"]
+TASKS = {"default": {"BACKEND": "tq.contrib.django.TqBackend"}}
 """
 DJANGO_TASKS = """
 from tq.contrib.django import app
@@ -121,8 +120,7 @@ def test_burst_relays_the_rows_that_its_tasks_write(sandbox: Sandbox, broker: Br
 
 
 def test_django_burst_does_not_reload_by_default(sandbox: Sandbox, broker: Broker) -> None:
-    apps = [] if django.VERSION >= (6,) else ["django_tasks"]
-    (sandbox.folder / "settings.py").write_text(SETTINGS.format(apps=apps))
+    (sandbox.folder / "settings.py").write_text(SETTINGS)
     (sandbox.folder / "store").mkdir()
     (sandbox.folder / "store" / "__init__.py").touch()
     (sandbox.folder / "store" / "tasks.py").write_text(DJANGO_TASKS)

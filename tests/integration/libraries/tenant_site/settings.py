@@ -1,13 +1,11 @@
 """The test writes the module ``tenancy`` from the manual."""
 
 import os
-from importlib.util import find_spec
 
 SITE = __package__
 SECRET_KEY, ALLOWED_HOSTS, ROOT_URLCONF = "test", ["*"], f"{SITE}.views"
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 SHARED_APPS = ["django_tenants", "django.contrib.contenttypes", "django.contrib.auth", "tq.contrib.django", SITE]
-SHARED_APPS += [] if find_spec("django.tasks") else ["django_tasks"]
 INSTALLED_APPS, TENANT_APPS = SHARED_APPS, ["django.contrib.contenttypes"]
 TENANT_MODEL, TENANT_DOMAIN_MODEL = "tenant_site.Customer", "tenant_site.Domain"
 DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]

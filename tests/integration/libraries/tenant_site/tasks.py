@@ -2,10 +2,10 @@ import asyncio
 
 from asgiref.sync import sync_to_async
 from django.db import connection
+from django.tasks import task
 from django_tenants.utils import schema_context
 
 from tq.contrib.django import app
-from tq.contrib.django.framework import framework
 
 ARRIVALS = asyncio.Barrier(2)
 
@@ -16,7 +16,7 @@ def query_schema() -> str:
         return cursor.fetchone()[0]
 
 
-@framework.task()
+@task()
 def remind() -> None: ...
 
 

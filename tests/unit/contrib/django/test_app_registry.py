@@ -3,18 +3,18 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from django.tasks import task, task_backends
 from django.test import override_settings
 
 from tests.unit.contrib.django_site import BACKEND
 from tq import Middleware
 from tq.contrib.django import TqBackend, app
-from tq.contrib.django.framework import framework
 from tq.testing import memory_broker
 
 OLD, NEW, THIRD = "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"
 
 
-@framework.task()
+@task()
 def ping(): ...
 
 
@@ -97,7 +97,7 @@ def test_threads_share_apps_that_no_later_backend_changes(kind, brokers):
     with declare(kind):
         apps = list_apps(ping.get_backend())
         clients = [each.client for each in apps]
-        TqBackend("default", framework.task_backends.settings["default"])
+        TqBackend("default", task_backends.settings["default"])
         assert "reports" in TqBackend("default", {"QUEUES": ["reports"], "OPTIONS": {"brokers": OLD}}).app.queues
         assert list_apps(create_in_new_thread()) == apps
         assert apps[0] is app

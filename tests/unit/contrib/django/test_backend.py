@@ -11,15 +11,15 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
-from django.test import override_settings
+from django.tasks import TaskResultStatus, signals, task, task_backends
+from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 
 from tests.unit.contrib.django_site import TASKS
 from tq import App, InvalidRequest, Retry
 from tq.contrib.django import TqBackend, options
-from tq.contrib.django.framework import SUCCESSFUL, base, exceptions, framework, signals
 from tq.testing import MemoryBroker, memory_broker
 
-task: Any = framework.task
+task: Any = task
 
 
 @task()
@@ -67,13 +67,13 @@ ALIASES = ("default", "on_commit")
 def broker() -> Iterator[MemoryBroker]:
     with memory_broker() as broker:
         for alias in ALIASES:
-            broker.use(framework.task_backends[alias].app)
+            broker.use(task_backends[alias].app)
         yield broker
 
 
 @pytest.fixture
 def worker(broker: MemoryBroker) -> MemoryBroker:
-    broker.worker(framework.task_backends["default"].app)
+    broker.worker(task_backends["default"].app)
     return broker
 
 
@@ -90,7 +90,12 @@ def test_task_runs_under_its_django_name(worker: MemoryBroker) -> None:
     assert (info.type, info.queue, info.priority) == (f"{__name__}.add", "mail", 50)
     assert (info.payload, info.content_type) == (b'{"args":[2],"kwargs":{"b":3}}', "application/json")
     ended(worker, result)
-    assert (result.status, result.return_value, result.attempts, result.errors) == (SUCCESSFUL, 5, 1, [])
+    assert (result.status, result.return_value, result.attempts, result.errors) == (
+        TaskResultStatus.SUCCESSFUL,
+        5,
+        1,
+        [],
+    )
     assert result.enqueued_at <= result.started_at == result.last_attempted_at <= result.finished_at
     again = add.get_result(result.id)
     assert again == result
@@ -99,9 +104,8 @@ def test_task_runs_under_its_django_name(worker: MemoryBroker) -> None:
 
 def test_settings_may_change_after_a_task_was_enqueued(worker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> None:
     result = add.using(queue_name="mail", priority=-100).enqueue(2)
-    monkeypatch.setattr(framework.task_backends["default"], "queues", {"default"})
-    # This depends on the Django version.
-    with pytest.raises(getattr(exceptions, "InvalidTask", None) or exceptions.InvalidTaskError):
+    monkeypatch.setattr(task_backends["default"], "queues", {"default"})
+    with pytest.raises(InvalidTask):
         add.using(queue_name="mail")
     assert ended(worker, result).return_value == 3
     fetched = add.get_result(result.id)
@@ -177,8 +181,8 @@ def test_duplicate_unique_task_returns_the_existing_result(broker: MemoryBroker)
 def test_non_django_task_has_no_result(broker: MemoryBroker) -> None:
     ids = [broker.client.submit("other.thing").id, broker.client.submit(f"{__name__}.add", b"no JSON").id, "no id"]
     for id in [*ids, "0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90"]:
-        with pytest.raises(exceptions.TaskResultDoesNotExist):
-            framework.task_backends["default"].get_result(id)
+        with pytest.raises(TaskResultDoesNotExist):
+            task_backends["default"].get_result(id)
 
 
 def test_raw_submission_needs_only_arguments(worker: MemoryBroker) -> None:
@@ -195,10 +199,10 @@ def test_enqueue_on_commit_waits_for_the_transaction(broker: MemoryBroker) -> No
     on_commit = add.using(backend="on_commit")
     with transaction.atomic():
         result = on_commit.enqueue(1)
-        with pytest.raises(exceptions.TaskResultDoesNotExist):
+        with pytest.raises(TaskResultDoesNotExist):
             result.refresh()
     result.refresh()
-    assert result.status == base.TaskResultStatus.READY
+    assert result.status == TaskResultStatus.READY
 
 
 def test_enqueue_on_commit_returns_the_existing_duplicate_outside_a_transaction(broker: MemoryBroker) -> None:
@@ -225,15 +229,6 @@ def test_settings_are_validated(broker: MemoryBroker) -> None:
     assert list(TqBackend("right", TASKS["default"]).check()) == []
 
 
-@pytest.mark.parametrize(
-    ("key", "ids"), [("EDITION", ["tq.W002"]), ("edition", ["tq.W002"]), ("BROKERS", []), ("ENQUEUE_ON_COMMIT", [])]
-)
-def test_an_option_outside_options_is_reported(key, ids) -> None:
-    entry = TASKS["default"] | {key: 2027}
-    with override_settings(TASKS=TASKS | {"misplaced": entry}):
-        assert [message.id for message in TqBackend("misplaced", entry).check()] == ids
-
-
 @pytest.mark.parametrize("is_in_settings", [True, False])
 def test_checks_do_not_open_an_embedded_queue(tmp_path, monkeypatch, is_in_settings):
     address = f"embedded:{tmp_path}/queue"
@@ -251,7 +246,7 @@ def test_another_users_queue_causes_no_import(
     broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch, stored: str, path: str
 ) -> None:
     monkeypatch.setattr("tq.contrib.django.backend.find_foreign_queue", lambda _address: object())
-    with pytest.raises(exceptions.TaskResultDoesNotExist):
+    with pytest.raises(TaskResultDoesNotExist):
         add.get_result(broker.client.submit("this.task", b"").id)
     result = add.enqueue(1)
     with broker.client.register_worker([add.module_path]) as session:

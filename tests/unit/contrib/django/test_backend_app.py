@@ -19,6 +19,7 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, transaction
+from django.tasks import TaskResultStatus, default_task_backend, signals, task
 from django.test import override_settings
 from pydantic import BaseModel
 
@@ -36,14 +37,13 @@ from tq import (
     step,
 )
 from tq.contrib.django import TqBackend, app, on_commit, options, submission, waiting_thread
-from tq.contrib.django.framework import NAME, SUCCESSFUL, framework, signals
 from tq.contrib.django.results import _build_error
 from tq.errors import ConfigError
 from tq.model.views import AttemptError
 from tq.protocol.outcomes import attach_log
 from tq.testing import MemoryBroker, assert_replays, inline, memory_broker
 
-task: Any = framework.task
+task: Any = task
 calls: list[Any] = []
 DAY = 86_400
 
@@ -295,7 +295,7 @@ def test_call_in_a_transaction_is_recorded(broker: MemoryBroker, is_committed: b
 # ---- Declarations ------------------------------------------------------------------------------------
 
 
-@options(tags=lambda customer: [customer], retry_on=OSError)
+@options(tags=lambda customer: [customer])
 @task()
 def refund(order: int, customer: str = "nobody") -> None: ...
 
@@ -339,28 +339,14 @@ def test_schedule_runs_a_django_task() -> None:
         App().cron("0 2 * * *")(remind)
 
 
-def test_worker_warns_about_declarations_without_effect(
+def test_worker_warns_about_tasks_of_another_app(
     broker: MemoryBroker, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TQ_DJANGO_WORKER", "")
     monkeypatch.setattr("tq.contrib.django.discovery.sys", SimpleNamespace(modules={__name__: sys.modules[__name__]}))
     app.adjust_worker_settings(SimpleNamespace(name="worker"))
-    unserved, without_retry = caplog.messages
+    (unserved,) = caplog.messages
     assert (elsewhere.name in unserved, ship.name in unserved) == (True, False)
-    assert refund.module_path in without_retry
-
-
-@task()
-def tidy() -> None: ...
-
-
-def test_worker_warns_about_options_above_a_schedule(caplog, monkeypatch) -> None:
-    monkeypatch.setenv("TQ_DJANGO_WORKER", "")
-    own = TqBackend("misordered", {}).app
-    own.cron("@daily", tz="UTC", args=[1])(remind)
-    options(timeout=5)(own.cron("@daily", tz="UTC")(tidy))
-    own.adjust_worker_settings(SimpleNamespace(name="worker"))
-    assert [record.args for record in caplog.records if "@app.cron" in record.msg] == [(tidy.module_path,)]
 
 
 @task()
@@ -436,7 +422,7 @@ def end(how: str) -> Any:
 def test_task_finished_is_sent_once(broker: MemoryBroker, finished: list[str], how: str) -> None:
     end.enqueue(how)
     broker.advance(2 * DAY)
-    assert finished == [SUCCESSFUL if how == "suspension" else "FAILED"]
+    assert finished == [TaskResultStatus.SUCCESSFUL if how == "suspension" else "FAILED"]
 
 
 def test_error_with_only_log_lines_also_states_its_cause() -> None:
@@ -512,7 +498,7 @@ def test_runtime_is_a_setting(given: dict[str, Any], executor: str) -> None:
 
 
 def test_submit_is_immediate_without_submit_on_commit(broker: MemoryBroker) -> None:
-    assert app is framework.default_task_backend.app
+    assert app is default_task_backend.app
     with with_options(submit_on_commit=False), transaction.atomic():
         assert ship.submit(1).result() is None
 
@@ -592,7 +578,7 @@ def test_task_leaves_the_enclosing_transaction_open() -> None:
 
 @pytest.mark.parametrize(("backend", "expected"), [("immediate.Immediate", [1, 3]), ("dummy.Dummy", [3])])
 def test_other_backends_never_reach_a_broker(backend: str, expected: list[int]) -> None:
-    with override_settings(TASKS={"default": {"BACKEND": f"{NAME}.backends.{backend}Backend"}}):
+    with override_settings(TASKS={"default": {"BACKEND": f"django.tasks.backends.{backend}Backend"}}):
         remind.enqueue(1)
         with pytest.raises(ConfigError, match="inline"):
             ship.submit(2)

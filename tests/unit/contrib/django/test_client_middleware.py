@@ -4,6 +4,7 @@ from contextlib import contextmanager
 
 import pytest
 from django.db import IntegrityError, connection, transaction
+from django.tasks import task, task_backends
 from django.test import override_settings
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
@@ -13,12 +14,11 @@ from tests.unit.app.client_middleware import SPAN, TENANT, Recorder, RequestId, 
 from tests.unit.contrib.django_site import BACKEND, TASKS
 from tq import App, ClientMiddleware, Fatal, InvalidState
 from tq.contrib.django import app, on_commit
-from tq.contrib.django.framework import framework
 from tq.contrib.opentelemetry import TracingClient
 from tq.testing import memory_broker
 
 
-@framework.task()
+@task()
 def invoice(): ...
 
 
@@ -37,7 +37,7 @@ ROUTES = {
 def site(*middleware, **options):
     options |= {"brokers": "127.0.0.1:1", "middleware": middleware}
     with override_settings(TASKS=TASKS | {"default": BACKEND | {"OPTIONS": options}}), memory_broker() as broker:
-        broker.use(framework.task_backends["default"].app)
+        broker.use(task_backends["default"].app)
         yield broker
     connection.close()
 

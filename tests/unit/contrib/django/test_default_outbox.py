@@ -9,13 +9,13 @@ from django.core.management import call_command
 from django.core.management.base import SystemCheckError
 from django.db import OperationalError, connection, connections, transaction
 from django.db.models.signals import pre_migrate
+from django.tasks import default_task_backend, signals, task
 from django.test.utils import override_settings
 
 from tests.unit.contrib.django_site import FILES, TASKS
 from tests.unit.worker.jobs import create_attempt
 from tq import Debounce, InvalidState, NotFound, Unique, group
 from tq.contrib.django import app, default_outbox, on_commit
-from tq.contrib.django.framework import framework, signals
 from tq.contrib.django.models import OutboxRow
 from tq.contrib.django.outbox_relay import DjangoDatabase
 from tq.contrib.outbox.worker_relay import WorkerRelay, open_worker_relay
@@ -24,7 +24,7 @@ from tq.worker.executors.threads import HandlerThread
 from tq.worker.handlers import Handlers
 
 
-@framework.task()
+@task()
 def greet(number: int) -> None: ...
 
 
@@ -58,8 +58,8 @@ def broker(database, monkeypatch):
     call_command("migrate", verbosity=0)
     monkeypatch.setattr(default_outbox, "_UNAVAILABLE_UNTIL_MS", {})
     with cluster(1) as broker:
-        assert framework.default_task_backend.app is not None
-        monkeypatch.setattr(type(framework.default_task_backend.app), "client", broker.client)
+        assert default_task_backend.app is not None
+        monkeypatch.setattr(type(default_task_backend.app), "client", broker.client)
         yield broker
 
 
@@ -235,7 +235,7 @@ def test_data_migration_can_submit_before_the_table_exists(broker, has_table):
 @pytest.mark.parametrize(("option", "rows_left"), [(None, 0), ("", None)], ids=["default", "--outbox"])
 def test_burst_needs_the_table_only_if_the_relay_is_requested(database, option, rows_left):
     with cluster(1):
-        sender = open_worker_relay(option, framework.default_task_backend.app, {"brokers": None})
+        sender = open_worker_relay(option, default_task_backend.app, {"brokers": None})
         check = sender.check_emptied()
         sender._tick(needs_tables=False)
         sender.close()

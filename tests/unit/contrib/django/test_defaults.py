@@ -4,6 +4,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 from django.db import connection, transaction
+from django.tasks import task
 from django.test import override_settings
 from django.test.utils import setup_test_environment, teardown_test_environment
 
@@ -11,19 +12,18 @@ from tests.unit.contrib.django_site import BACKEND
 from tq import BrokerUnavailable, Client, sleep, step
 from tq.contrib.django import app, on_commit
 from tq.contrib.django.backend_app import DjangoApp
-from tq.contrib.django.framework import framework
 from tq.errors import ConfigError
 from tq.testing import inline
 
 calls = []
 
 
-@framework.task()
+@task()
 def mail():
     calls.append("mail")
 
 
-@framework.task()
+@task()
 def report():
     step(calls.append, name="send")("report")
     sleep(3600)

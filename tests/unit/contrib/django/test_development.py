@@ -5,6 +5,7 @@ from contextlib import nullcontext
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection, transaction
+from django.tasks import task
 from django.template.loader import render_to_string
 from django.test import override_settings
 from django.test.utils import setup_test_environment, teardown_test_environment
@@ -12,13 +13,12 @@ from django.test.utils import setup_test_environment, teardown_test_environment
 from tests.unit.contrib.django_site import BACKEND
 from tq import group
 from tq.contrib.django import app, on_commit
-from tq.contrib.django.framework import framework
 from tq.contrib.django.watched_files import TemplateWatch, list_templates, list_translations
 from tq.errors import ConfigError
 from tq.testing import inline
 
 
-@framework.task()
+@task()
 def mail(): ...
 
 

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 from django.db import connection, transaction
+from django.tasks import task
 from django.test import override_settings
 from sqlalchemy import create_engine, event
 from sqlalchemy.orm import Session
@@ -20,7 +21,6 @@ from tests.unit.worker.jobs import create_attempt, create_context, request_stop
 from tq import Handlers, Stopped
 from tq.app.durable import step_timeout
 from tq.contrib.django import Connections, app, on_commit
-from tq.contrib.django.framework import framework
 from tq.contrib.django.outbox import wake_relays
 from tq.runtime.commits import is_committing
 from tq.testing import memory_broker
@@ -28,7 +28,7 @@ from tq.worker.executors import interrupt
 from tq.worker.executors.threads import ThreadExecutor
 
 
-@framework.task()
+@task()
 def welcome(): ...
 
 

@@ -8,19 +8,19 @@ from queue import SimpleQueue
 
 import pytest
 from django.db import connection, transaction
+from django.tasks import task
 from django.test import override_settings
 
 from tests.unit.contrib.django_site import BACKEND
 from tq import BrokerUnavailable, Client
 from tq.client import notices
 from tq.contrib.django import app, on_commit
-from tq.contrib.django.framework import framework
 
 OFFLINE = {"brokers": "127.0.0.1:1", "unreachable_timeout": 0.01}
 RECORDS_MAX = 10
 
 
-@framework.task()
+@task()
 def mail(): ...
 
 

@@ -11,16 +11,16 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command, execute_from_command_line
 from django.db import connection, transaction
+from django.tasks import default_task_backend, task
 from django.test.utils import override_settings
 
 from tests.unit.contrib.django_site import FILES
 from tq import App, NotFound, first, group
 from tq.contrib.django import on_commit
-from tq.contrib.django.framework import framework
 from tq.contrib.django.models import OutboxRow
 from tq.testing import MemoryBroker, memory_broker
 
-task: Any = framework.task
+task: Any = task
 app = App()
 
 
@@ -39,7 +39,7 @@ def broker() -> Iterator[MemoryBroker]:
     call_command("migrate", verbosity=0)
     with memory_broker() as broker, override_settings(TQ_OUTBOX="default"):
         broker.use(app)
-        broker.use(framework.default_task_backend.app)
+        broker.use(default_task_backend.app)
         yield broker
     connection.close()
     for file in FILES:
@@ -71,7 +71,7 @@ def test_submission_in_a_transaction_becomes_a_row(broker: MemoryBroker) -> None
     assert OutboxRow.objects.count() == 0
     assert types(broker) == [charge.name, greet.module_path, charge.name]
     broker.worker(app)
-    broker.worker(framework.default_task_backend.app)
+    broker.worker(default_task_backend.app)
     assert handle.result(timeout=60) == 7
     broker.run_until_done()
     result.refresh()

@@ -1,27 +1,27 @@
 """How ``task_defaults`` combines with ``task`` and ``@options``."""
 
 import pytest
+from django.tasks import task
 from django.test import override_settings
 
 from tests.unit.contrib.django_site import BACKEND
 from tq import Retry
 from tq.contrib.django import options
 from tq.contrib.django.backend_app import DjangoApp
-from tq.contrib.django.framework import framework
 
 RETRY = Retry(max_attempts=9)
 
 
-@framework.task()
+@task()
 def plain(): ...
 
 
-@framework.task()
+@task()
 @options(timeout=3)
 def own(): ...
 
 
-@framework.task()
+@task()
 @options(timeout=None)
 def unlimited(): ...
 

@@ -9,6 +9,7 @@ import pytest
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.core import checks
 from django.db import connection, connections, transaction
+from django.tasks import task, task_backends
 from django.test import override_settings
 from django.utils import timezone
 
@@ -16,7 +17,6 @@ from tests.unit.contrib.django_site import BACKEND, FILES, TASKS
 from tq import ClientMiddleware, group
 from tq.app.django.shared_connections import note_request_start
 from tq.contrib.django import app
-from tq.contrib.django.framework import framework
 from tq.testing import memory_broker
 
 PUBLIC = SimpleNamespace(schema_name="public")
@@ -55,7 +55,7 @@ class Observer(ClientMiddleware):
         raise SeenError(self.observe())
 
 
-@framework.task()
+@task()
 def remind(): ...
 
 
@@ -76,7 +76,7 @@ ROUTES = {
 def site(middleware, **options):
     options |= {"brokers": "127.0.0.1:1", "middleware": [middleware], "enqueue_on_commit": False}
     with override_settings(TASKS=TASKS | {"default": BACKEND | {"OPTIONS": options}}):
-        yield framework.task_backends["default"].app
+        yield task_backends["default"].app
 
 
 @contextmanager
