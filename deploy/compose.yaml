@@ -26,7 +26,11 @@ services:
     build: {context: .., dockerfile: deploy/Dockerfile}
     restart: "no"
     entrypoint: [sh, -ec]
-    command: ["test -e /etc/tq/ca.key || tq config init /etc/tq --host broker1 --host broker2 --host broker3"]
+    command:
+      - |
+        test ! -e /etc/tq/ca.key || exit 0
+        tq config init /etc/tq --host broker1 --host broker2 --host broker3
+        sed -i 's/^bootstrap = "false"/bootstrap = "true"/' /etc/tq/*/broker.toml
     volumes: ["config:/etc/tq"]
 
   broker1:

@@ -1,41 +1,36 @@
-"""The Compose file and the systemd instructions turn ``cluster.bootstrap`` off after the first start."""
+"""The Compose file turns ``cluster.bootstrap`` on only for the first start."""
 
 from __future__ import annotations
 
+import os
 import subprocess
+import sys
 from pathlib import Path
 
-import pytest
 import yaml
 
 from tests.system.deploy.containers import ROOT
-from tests.system.deploy.machines import blocks
 from tests.unit.cli.commands.config_files import init
 from tq.config import load
 
 HOSTS = ("broker1", "broker2", "broker3")
 SERVICES = yaml.safe_load((ROOT / "deploy" / "compose.yaml").read_text())["services"]
 KEYS = SERVICES["keys"]
-INSTRUCTIONS = "".join(script for _words, script in blocks("Manual installation"))
 
 
 def bootstrap(folder: Path, host: str) -> str:
     return load(folder / host / "broker.toml", {}).config.cluster.bootstrap
 
 
-@pytest.mark.parametrize(
-    ("script", "mounted", "hosts"),
-    [(KEYS["command"][0], ".", HOSTS), (INSTRUCTIONS, "broker1", HOSTS[:1])],
-    ids=["compose", "systemd"],
-)
-def test_bootstrap_is_disabled_once_cluster_is_ready(
-    tmp_path: Path, script: str, mounted: str, hosts: tuple[str, ...]
-) -> None:
-    init(tmp_path, *HOSTS)
-    assert {bootstrap(tmp_path, host) for host in HOSTS} == {"true"}
-    (edit,) = [line for line in script.partition("tq cluster wait-ready")[2].splitlines() if "bootstrap" in line]
-    subprocess.run(["sh", "-ec", edit.replace("/etc/tq", str(tmp_path / mounted))], check=True, timeout=60)
-    assert {bootstrap(tmp_path, host) for host in hosts} == {"false"}
+def test_bootstrap_is_enabled_until_the_cluster_is_ready(tmp_path: Path) -> None:
+    def run(script: str) -> set[str]:
+        environ = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        subprocess.run(["sh", "-ec", script.replace("/etc/tq", str(tmp_path))], env=environ, check=True, timeout=60)
+        return {bootstrap(tmp_path, host) for host in HOSTS}
+
+    (configure,) = SERVICES["config"]["command"]
+    (edit,) = [line for line in KEYS["command"][0].partition("wait-ready")[2].splitlines() if "bootstrap" in line]
+    assert [run(script) for script in (configure, configure, edit, configure)] == [{"true"}] * 2 + [{"false"}] * 2
 
 
 def test_only_the_service_that_runs_first_builds_the_image() -> None:
@@ -56,3 +51,4 @@ def test_nodes_for_an_existing_cluster_never_bootstrap(tmp_path: Path) -> None:
     init(tmp_path / "added", *HOSTS)
     init(tmp_path / "added", "--add", "broker4")
     assert bootstrap(tmp_path / "added", "broker4") == "false"
+    assert not [*tmp_path.glob("grown/*/first-install"), *tmp_path.glob("added/broker4/first-install")]

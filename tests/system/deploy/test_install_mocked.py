@@ -30,6 +30,17 @@ def test_single_node_is_installed_and_started(machine: MockMachine) -> None:
     assert machine.run("stat -c '%U %a' /var/lib/tq") == "tq 700"
 
 
+@pytest.mark.parametrize("setup", ["true", "rm first-install; sed -i /^bootstrap/s/false/true/ broker.toml"])
+def test_directory_creates_only_one_cluster(machine: MockMachine, setup: str) -> None:
+    """0.14.0 marked a new cluster's directories with the setting instead of the file."""
+    join = CREATE.replace(" --new-cluster", "")
+    assert "pass --new-cluster" in machine.fail(f"(cd cluster/a.invalid; {setup}); {join}")
+    assert machine.run(f"{CREATE} 2>/dev/null; ls /var/lib/tq") == "new-cluster"
+    assert machine.run("grep ^bootstrap /etc/tq/broker.toml") == 'bootstrap = "false"'
+    assert "Omit --new-cluster" in machine.fail(f"rm -r /etc/tq /var/lib/tq; {CREATE}")
+    assert machine.run(f"{join} 2>/dev/null; ls /var/lib/tq") == ""
+
+
 def test_upgrade_deletes_its_own_unused_environments(machine: MockMachine) -> None:
     machine.run("install.sh; touch /run/pip-fails")
     machine.fail(UPGRADE)

@@ -42,6 +42,7 @@ class Cluster:
         self._processes: dict[str, Process] = {}
         for name, disk in self._disks.items():
             disk.mkdir()
+            (disk / "new-cluster").touch()
             self._set_up(name)
         self.client, worker = network.host("client"), network.host("worker")
         self._worker = worker.process(

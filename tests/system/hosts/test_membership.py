@@ -28,6 +28,7 @@ def test_cluster_grows_shrinks_and_replaces_all_nodes(tmp_path: Path) -> None:
         machines = Machines(network, tmp_path)
         first, client_host = machines.hosts["broker1"], network.host("client")
         first.run("install", "-D", str(ROOT / "deploy" / "config" / "one.toml"), "/etc/tq/broker.toml")
+        first.run("install", "-D", "/dev/null", "/var/lib/tq/new-cluster")
         machines.type("systemctl enable --now tq-broker")
 
         def submit_alone() -> None:

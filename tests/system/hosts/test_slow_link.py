@@ -46,6 +46,7 @@ def test_snapshot_transfer_survives_log_growth_and_partition(tmp_path: Path) -> 
         except AssertionError as error:
             pytest.skip(f"this kernel cannot shape traffic: {error}")
         first.run("install", "-D", str(ROOT / "deploy" / "config" / "one.toml"), "/etc/tq/broker.toml")
+        first.run("install", "-D", "/dev/null", "/var/lib/tq/new-cluster")
         machines.type("systemctl enable --now tq-broker")
 
         def fill() -> None:

@@ -135,7 +135,7 @@ class HostBroker(Broker):
 
     def __init__(self, host: Host, folder: Path, settings: Settings) -> None:
         written = tomllib.loads((folder / "broker.toml").read_text("utf-8"))
-        del written["node"]["data_dir"]
+        del written["node"]["data_dir"], written["cluster"]["bootstrap"]
         merged = {name: {**written.get(name, {}), **settings.get(name, {})} for name in {**written, **settings}}
         super().__init__(folder, merged, host.name, PORTS)
         self.argv = [*host.into, *self.argv]

@@ -55,6 +55,13 @@ def run(
             autocompletion=completion.LOG_FORMATS,
         ),
     ] = None,
+    is_new_cluster: Annotated[
+        bool,
+        typer.Option(
+            "--new-cluster",
+            help="Create a cluster although cluster.bootstrap is false. Pass it to each node, at its first start only.",
+        ),
+    ] = False,
 ) -> None:
     """Run a broker until it receives SIGTERM or you press Ctrl-C.
 
@@ -62,6 +69,8 @@ def run(
 
     The broker also serves metrics and the web UI. To change their addresses, set node.metrics_listen and http.listen in
     the configuration file, or the environment variables TQ_NODE__METRICS_LISTEN and TQ_HTTP__LISTEN.
+
+    Example: tq broker --config n1.toml --new-cluster
 
     Example: tq broker --config n1.toml
     """
@@ -85,6 +94,8 @@ def run(
     for text in (*loaded.warnings, *describe_ignored_variables(os.environ)):
         print_message(text)
     with permanent_imports():
-        from tq.broker.run import main
+        from tq.broker.run import main, permit_new_cluster
 
+    if is_new_cluster:
+        permit_new_cluster(loaded.config)
     raise typer.Exit(main(loaded.config))

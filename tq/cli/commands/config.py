@@ -161,11 +161,12 @@ def _init_local_nodes(folder: Path, nodes: int, name: str) -> None:
         raise ConfigError(f"cannot access {error.filename}: {error.strerror}") from error
     for node in local_nodes:
         load(folder / node.file, {})  # Check that the written file is valid without any environment variables.
-        echo(command("tq broker --config {}", folder / node.file))
+        echo(command("tq broker --config {} --new-cluster", folder / node.file))
     addresses = ",".join(node.listen for node in local_nodes)
     print_message(
         "wrote the configuration. Start "
-        f"{'the broker with the command' if nodes == 1 else 'each broker in its own terminal with the commands'} above"
+        f"{'the broker with the command' if nodes == 1 else 'each broker in its own terminal with the commands'} "
+        "above. Omit `--new-cluster` from later starts"
     )
     if nodes > 1:
         print_message(f"then run `export TQ_BROKERS={addresses}` so that clients and workers can find the cluster")
@@ -307,13 +308,14 @@ def _print_new_cluster_steps(folder: Path, machines: Sequence[Machine]) -> None:
             folder / machines[0].name / config_init.ADMIN_KEY_FILE,
         )
         print_message(
-            "wrote the configuration. Run `tq broker --config FILE` for each file above, and then check the cluster "
-            f"with `{status_command}`"
+            "wrote the configuration. Run `tq broker --config FILE --new-cluster` for each file above, and omit that "
+            f"option from later starts. Check the cluster with `{status_command}`"
         )
         return
     print_message(
         "wrote the configuration. Install it with `deploy/install.sh nodes --new-cluster DIRECTORY...`, or "
-        "copy each directory to its machine and run `tq broker --config broker.toml` there"
+        "copy each directory to its machine and run `tq broker --config broker.toml --new-cluster` there. Omit that "
+        "option from later starts"
     )
     print_message(
         f"store {folder / config_init.CA_KEY_FILE} securely, outside the cluster. Anyone who has it can issue "

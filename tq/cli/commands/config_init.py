@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 CONFIG_FILE: Final = "broker.toml"
 DATA_DIR: Final = "/var/lib/tq"
 ADMIN_KEY_FILE: Final = "admin.key"
+FIRST_INSTALL_FILE: Final = "first-install"
+"""Lets ``deploy/install.sh`` create a cluster from a node's directory. That script deletes it. Brokers ignore it."""
 CA_CERT_FILE: Final = "ca.pem"
 CA_KEY_FILE: Final = "ca.key"
 LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1")
@@ -169,7 +171,6 @@ def write_node_dirs(
     hosts = [parse_address("client", peer.client)[0] for peer in peers]
     certificate_hosts = list(dict.fromkeys([*hosts, *future_hosts, *LOOPBACK_HOSTS]))
     ca = shared.ca
-    # The nodes may bootstrap a new cluster only if they neither join an existing one nor expand an existing node.
     is_new = not shared.peers and all(machine.existing_config is None for machine in machines)
     configurations = []
     for machine in machines:
@@ -187,7 +188,7 @@ def write_node_dirs(
         settings = "" if machine.existing_config else shared.extra_settings
         _create_file(
             node_dir / CONFIG_FILE,
-            (render_config(machine, peers, shared.name, is_new=is_new) + settings).encode(),
+            (render_config(machine, peers, shared.name) + settings).encode(),
             PUBLIC_MODE,
         )
         _create_file(node_dir / CA_CERT_FILE, ca.certificate, PUBLIC_MODE)
@@ -195,14 +196,16 @@ def write_node_dirs(
         _create_file(node_dir / "node.key", pair.key)
         _create_file(node_dir / node_files.SECRET_FILE, shared.secret)
         _create_file(node_dir / ADMIN_KEY_FILE, shared.admin_key)
+        if is_new:
+            _create_file(node_dir / FIRST_INSTALL_FILE, b"", PUBLIC_MODE)
         configurations.append(node_dir / CONFIG_FILE)
     return configurations
 
 
-def render_config(machine: Machine, nodes: Sequence[PeerEntry], name: str, *, is_new: bool) -> str:
+def render_config(machine: Machine, nodes: Sequence[PeerEntry], name: str) -> str:
     """Return the text of one node's TOML configuration file, for the cluster ``name`` with the members ``nodes``.
 
-    ``is_new`` is true for a new cluster, and allows the node to bootstrap it. Two kinds of nodes get special settings:
+    Two kinds of nodes get special settings:
 
     - A single node that is being expanded into a cluster (``existing_config``) keeps its data directory and other
       settings, and still accepts its current clients.
@@ -243,9 +246,7 @@ name = {_quote(name)}
 secret_file = "{node_files.SECRET_FILE}"
 peers = [  # Use the same list on every node.
 {peers}]
-# Whether empty nodes may create a new cluster. It should be "false" on every node once the cluster exists.
-bootstrap = "{str(is_new).lower()}"
-
+{node_files.NO_BOOTSTRAP}
 [tls]
 ca_file = "{CA_CERT_FILE}"
 cert_file = "node.pem"

@@ -17,6 +17,10 @@ HOST: Final = "127.0.0.1"
 SECRET_FILE: Final = "secret"
 SECRET_BYTES: Final = 32
 PORT_STRIDE: Final = 10
+NO_BOOTSTRAP: Final = (
+    "# Empty nodes create no second cluster. Only the first start of a new one needs `tq broker --new-cluster`.\n"
+    'bootstrap = "false"\n'
+)
 
 
 @attrs.frozen
@@ -46,8 +50,9 @@ def plan_local_nodes(count: int) -> list[Node]:
     ]
 
 
-def render_config(node: Node, all_nodes: Sequence[Node], name: str = "tq") -> str:
+def render_config(node: Node, all_nodes: Sequence[Node], name: str, *, may_bootstrap: bool = False) -> str:
     """Return a node's configuration file. ``all_nodes`` includes ``node``."""
+    bootstrap = "" if may_bootstrap else NO_BOOTSTRAP
     text = f"""\
 # To list all settings with their values and descriptions, run `tq config show --config {node.file} -v`.
 
@@ -58,7 +63,7 @@ listen = "{node.listen}"  # Clients and workers connect here.
 metrics_listen = "{node.metrics_listen}"  # Serves /metrics, /health/live and /health/ready.
 """
     if len(all_nodes) == 1:
-        return text
+        return f"{text}\n[cluster]\n{bootstrap}"
     entries = [PeerEntry(peer.id, peer.peer_listen, peer.listen) for peer in all_nodes]
     return f"""{text}peer_listen = "{node.peer_listen}"  # The other nodes connect here.
 
@@ -66,7 +71,7 @@ metrics_listen = "{node.metrics_listen}"  # Serves /metrics, /health/live and /h
 name = {json.dumps(name, ensure_ascii=False)}
 secret_file = "{SECRET_FILE}"  # Must be identical on every node, and readable only by its owner.
 {render_peers(entries)}
-"""
+{bootstrap}"""
 
 
 def render_peers(entries: Iterable[PeerEntry]) -> str:

@@ -117,7 +117,7 @@ def describe_existing_cluster(node_id: str, member: str, cluster_id: bytes) -> s
 def describe_bootstrap_disabled(node_id: str) -> str:
     return (
         f"{node_id} has an empty data directory and does not create a new cluster, because cluster.bootstrap is false. "
-        f"{_describe_recovery(node_id)}. Set cluster.bootstrap to true only for the first start of a new cluster"
+        f"{_describe_recovery(node_id)}. For the first start of a new cluster, run `tq broker` with `--new-cluster`"
     )
 
 
