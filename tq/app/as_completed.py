@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Final, Self
 
 from tq.app.async_bridge import call_in_thread
+from tq.app.blocking_waits import find_slot_holder, refuse_wait
 from tq.app.durable.await_tasks import current_durable_context
 from tq.app.durable.context import to_timeout_ms
 from tq.app.durable.effects import flush_step_log
@@ -35,6 +36,7 @@ from tq.errors import (
     BrokerUnavailable,
     InvalidRequest,
     InvalidState,
+    NotFound,
     PermissionDenied,
     WaitTimeout,
 )
@@ -43,7 +45,7 @@ from tq.model.enums import FINAL_STATE_NAMES
 from tq.protocol.addresses import is_embedded
 from tq.util.event_loop import current_loop_library
 from tq.util.seconds import Seconds, as_optional_seconds
-from tq.worker.context import CURRENT, AttemptContext, waiting_for_tasks
+from tq.worker.context import CURRENT, AttemptContext
 from tq.worker.durable.loop_timers import has_scope_deadline
 from tq.worker.durable.suspension import ActiveWait
 
@@ -100,12 +102,10 @@ class Completed[T]:
 
     def __next__(self) -> TaskHandle[T]:
         """Return the handle of the next finished task. Raises ``WaitTimeout``."""
-        # Inside a durable task, the wait is recorded in the step history and may suspend the task. A blocking wait on
-        # an event loop's thread cannot be suspended, so there it is always an ordinary wait.
+        # Inside a durable task, the wait is recorded in the step history and may suspend the task. That is impossible
+        # for a blocking wait on an event loop's thread.
         context = None if current_loop_library() else current_durable_context()
-        # This lets a worker warn if all of its slots are waiting for other tasks.
-        with waiting_for_tasks():
-            handle = self.next_ended() if context is None else run_effects(self._next_durable(context))
+        handle = run_effects(self._next_in_place() if context is None else self._next_durable(context))
         if handle is None:
             raise StopIteration
         return handle
@@ -122,8 +122,7 @@ class Completed[T]:
     async def __anext__(self) -> TaskHandle[T]:
         """Return the handle of the next finished task. Raises ``WaitTimeout``."""
         context = current_durable_context()
-        with waiting_for_tasks():
-            handle = await (self._anext_finished() if context is None else arun_effects(self._next_durable(context)))
+        handle = await arun_effects(self._next_in_place() if context is None else self._next_durable(context))
         if handle is None:
             raise StopAsyncIteration
         return handle
@@ -140,6 +139,18 @@ class Completed[T]:
         return await arun_effects(self._next_finished(lambda: client))
 
     # ---- Shared helpers ------------------------------------------------------------------------------
+
+    def _next_in_place(self) -> Effects[TaskHandle[T] | None]:
+        """Return the next finished task's handle without suspending the caller, which a task may not wait for."""
+        if not self._ready and self._unfinished and (context := find_slot_holder(self._timeout)) is not None:
+            ids = [*self._unfinished]
+            with suppress(NotFound):  # After this read, no lagging node reports a finished task as unfinished.
+                yield from client_call(self._app, Client.get, ids[0], parts=0, linearizable=True)
+            for id in select_finished(ids, (yield from client_call(self._app, Client.states, ids))):
+                self._mark_finished(id)
+            if not self._ready:
+                refuse_wait(context, "wait for unfinished tasks with `as_completed()`")
+        return (yield from Effect(self.next_ended, self._anext_finished))
 
     def _next_finished(self, get_client: Callable[[], Any]) -> Effects[TaskHandle[T] | None]:
         """Wait until ``_ready`` has a finished handle and return it, or return None if no task is left."""
@@ -326,7 +337,8 @@ class Completed[T]:
 def as_completed[T](handles: Iterable[TaskHandle[T]], *, timeout: Seconds | None = None) -> Completed[T]:
     """Iterate over task handles in the order in which their tasks finish, successfully or not.
 
-    Each handle is yielded once. Tasks that have already finished come first.
+    Each handle is yielded once. Tasks that have already finished come first. Inside a task, the rule of
+    ``TaskHandle.result`` applies: only a durable task can wait for unfinished tasks.
 
     Args:
         handles: The handles to wait for. They must all belong to the same app.

@@ -185,8 +185,8 @@ class SimulatedDriver(Runner):
             return ""
         if any(isinstance(loop, HandoffLoop) and loop.is_blocked for loop in self._runtime.loops.values()):
             return (
-                "a handler is blocking the event loop that other handlers need. Use `await handle.aresult()` instead "
-                "of a blocking call."
+                "a handler is blocking the event loop that other handlers need. Use the asynchronous form of the "
+                "blocking call."
             )
         if is_quiescent(self._runtime, started_ms):
             leader = self._runtime.leader()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import trio
 
 from tests.simulation.cluster.healthy_tasks import play
+from tests.support.blocking_waits import ablock_for
 from tq import App
 from tq.testing import memory_broker
 
@@ -27,7 +28,7 @@ def test_suspect_that_waits_for_another_suspect_does_not_deadlock():
 
     @app.task(name="parent")
     async def parent() -> int:
-        return await (await child.options(idempotency_key="child").asubmit()).aresult()
+        return await ablock_for(await child.options(idempotency_key="child").asubmit())
 
     with memory_broker(lease=6) as broker:
         broker.use(app)

@@ -13,7 +13,6 @@ from anyio import to_thread
 from tq import (
     App,
     InvalidRequest,
-    InvalidState,
     NotFound,
     Retry,
     TaskFailed,
@@ -36,7 +35,7 @@ async def nap(seconds: float) -> float:
     return seconds
 
 
-@app.task(give_up_on=InvalidState)
+@app.durable_task
 async def gather(ways: int) -> list[float]:
     handles = [await nap.asubmit(seconds) for seconds in (5, 3, 4)]
     if ways == 1:
@@ -120,8 +119,10 @@ async def test_iteration_in_a_coroutine(broker: MemoryBroker) -> None:
 
 def test_iteration_in_a_handler(broker: MemoryBroker) -> None:
     assert gather.submit(2).result() == [3, 4, 5]
-    with pytest.raises(TaskFailed, match=r"`await handle.aresult\(\)`"):
-        gather.submit(1).result()
+    blocking = gather.submit(1)
+    broker.advance(1)
+    assert blocking.status().reason == "diverged"
+    assert "`await handle.aresult()`" in blocking.explain().why
 
 
 def test_blocking_iteration_on_an_event_loop_warns(broker: MemoryBroker) -> None:
@@ -184,7 +185,7 @@ def test_durable_task_frees_its_slot_and_replays_the_order(
         late.result(timeout=20_000)
 
 
-@app.task
+@app.durable_task
 async def orders_by_end(timeout: float | None) -> list[float]:
     handles = [await ages.asubmit(seconds) for seconds in (30, 10.2, 10.1)]
     finished = []

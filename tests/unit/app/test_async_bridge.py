@@ -15,6 +15,7 @@ import anyio.lowlevel
 import anyio.to_thread
 import pytest
 
+from tests.support.blocking_waits import ablock_for, block_for
 from tests.unit.app.rig import Worker
 from tests.unit.client.fake_broker import FakeBroker
 from tq import App, TaskFailed, WaitTimeout
@@ -230,11 +231,11 @@ def test_blocking_wait_in_an_async_handler_is_rejected(runtime: Any) -> None:
         handle = other.submit(1)
         match way:
             case "result":
-                return handle.result(timeout=5)
+                return block_for(handle, 5)
             case "events":
                 return next(other.submit(2).events(timeout=5)).kind
             case _:
-                return await handle.aresult(timeout=5)
+                return await ablock_for(handle, 5)
 
     with inline(app):
         assert parent.submit("aresult").result() == 2

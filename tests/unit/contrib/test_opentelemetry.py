@@ -11,6 +11,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
 
+from tests.support.blocking_waits import block_for
 from tq import limits, sleep, step
 from tq.app.app import App
 from tq.client.specs import Retry, TaskSpec
@@ -180,7 +181,7 @@ def test_baggage_reaches_the_task_and_the_tasks_that_it_submits(traced: Traced) 
     def relay(hops: int) -> None:
         seen.append(baggage.get_baggage("tenant"))
         if hops:
-            relay.submit(hops - 1).result()
+            block_for(relay.submit(hops - 1))
 
     with memory_broker() as broker, traced.app.use(broker.new_client(middleware=[TracingClient(traced.provider)])):
         broker.worker(traced.app)

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 import trio
 
+from tests.support.blocking_waits import block_for
 from tq import (
     After,
     App,
@@ -564,7 +565,7 @@ def test_handler_can_wait_for_a_task_past_the_requested_time() -> None:
     @mine.task
     def outer() -> int:
         current().wait_cancelled(90)
-        return inner.submit().result()
+        return block_for(inner.submit())
 
     with memory_broker() as broker:
         broker.run(mine)

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import trio
 
+from tests.support.blocking_waits import ablock_for, block_for
 from tests.unit.testing.handlers import CallLog, create_handlers
 from tq import (
     App,
@@ -109,7 +110,7 @@ def sign_up(user: str) -> str:
 
 @app.task
 def waits_for_child() -> int:
-    return double.submit(Point(21)).result(timeout=10).x
+    return block_for(double.submit(Point(21)), 10).x
 
 
 @app.task
@@ -118,7 +119,7 @@ async def anapper(seconds: float) -> str:
     await trio.sleep(seconds)
     child = await double.asubmit(Point(1))
     RAN.append("submitted")
-    point = await child.aresult(timeout=10)
+    point = await ablock_for(child, 10)
     return f"{point.x}"
 
 
@@ -126,7 +127,7 @@ async def anapper(seconds: float) -> str:
 async def adozer(seconds: float) -> str:
     await asyncio.sleep(seconds)
     child = await double.asubmit(Point(2))
-    point = await child.aresult(timeout=10)
+    point = await ablock_for(child, 10)
     return f"{point.x}"
 
 
@@ -308,7 +309,7 @@ def test_handlers_of_two_apps_can_call_each_other(kind: str, n: int) -> None:
 
     @second.task(name="add")
     def add(n: int) -> int:
-        return n + (base.submit().result(timeout=60) if n == 1 else 0)
+        return n + (block_for(base.submit(), 60) if n == 1 else 0)
 
     @first.task(name="base")
     def base() -> int:
@@ -318,13 +319,13 @@ def test_handlers_of_two_apps_can_call_each_other(kind: str, n: int) -> None:
 
         @first.task(name="both")
         def both(n: int) -> int:
-            return add.submit(n).result(timeout=60)
+            return block_for(add.submit(n), 60)
 
     else:
 
         @first.task(name="both", runtime=kind)
         async def both(n: int) -> int:
-            return await (await add.asubmit(n)).aresult(timeout=60)
+            return await ablock_for(await add.asubmit(n), 60)
 
     with inline(first), inline(second):
         assert both.submit(n).result(timeout=60) == 6

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import trio
 
+from tests.support.blocking_waits import ablock_for, block_for
 from tq import App, InvalidState, Retry, TaskFailed, step
 from tq.testing import Inline, MemoryBroker, cluster, inline, memory_broker, thread_scheduler
 
@@ -50,7 +51,7 @@ async def sends(send: Send, child: str) -> list[int]:
         with app.client.events(second.id, timeout=5) as events:
             return [event.kind for event in events]
 
-    results = [await send(first.result), await send(second.result)]
+    results = [await send(block_for, first), await send(block_for, second)]
     assert await send(listen) == []
     return results
 
@@ -150,7 +151,7 @@ def test_waiting_thread_does_not_advance_time() -> None:
 
     def wait(handle: Any) -> None:
         try:
-            handle.result()
+            block_for(handle)
         except InvalidState as error:
             caught.append(error)
 
@@ -189,12 +190,12 @@ def unclaimed() -> int:
 
 @app.task(runtime="trio", retry=Retry(max_attempts=1))
 async def awaits() -> int:
-    return await unclaimed.submit().aresult()
+    return await ablock_for(unclaimed.submit())
 
 
 @app.task(runtime="trio", retry=Retry(max_attempts=1))
 async def awaits_a_thread() -> int:
-    return await trio.to_thread.run_sync(unclaimed.submit().result)
+    return await trio.to_thread.run_sync(block_for, unclaimed.submit())
 
 
 @pytest.mark.parametrize("parent", [awaits, awaits_a_thread], ids=["awaits", "thread"])

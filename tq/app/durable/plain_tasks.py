@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from tq.app.blocking_waits import find_slot_holder, refuse_wait
 from tq.app.durable.early_submits import record_early_submissions
 from tq.app.wrong_calls import misplaced_call_error
 from tq.limits import NAME_CHARS_MAX
@@ -52,6 +53,13 @@ def context_for_wait(action: str) -> AttemptContext | None:
         return None
     _check_may_wait(context, action)
     return context
+
+
+def context_for_task_wait(action: str) -> AttemptContext | None:
+    """Like ``context_for_wait``, but pause the task if a step would wait for another task."""
+    if CURRENT_STEP.get() is not None and (context := find_slot_holder()) is not None:
+        refuse_wait(context, action)
+    return context_for_wait(action)
 
 
 def _check_may_wait(context: AttemptContext, action: str) -> None:
@@ -97,7 +105,7 @@ class PlainRuns:
         if step_log.refused_wait is not None:
             raise NotDurable(
                 f"task {step_log.context.type} was stopped before `{step_log.refused_wait}`, because {WAIT_REFUSAL}. "
-                "Then retry it."
+                "Then retry it. Instead of waiting for tasks, it can also return them as a workflow."
             )
         divergence = step_log.divergence
         if step_log.error_pause is not None and step_log.error_pause.is_bug:

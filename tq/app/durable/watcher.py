@@ -21,7 +21,7 @@ import heapq
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from itertools import count
 from typing import Final
 
@@ -33,7 +33,6 @@ from tq.client.sync_client import Client
 from tq.errors import NotFound, TqError
 from tq.model.enums import FINAL_STATE_NAMES
 from tq.util.event_loop import current_loop_library
-from tq.worker.context import waiting_for_tasks
 from tq.worker.durable.continuation import check_wait
 from tq.worker.durable.late_calls import check_not_dropped
 from tq.worker.durable.loop_timers import has_scope_deadline
@@ -70,9 +69,7 @@ def watch[T](
             watchers[key] = watcher
     watcher.add(wait)
     try:
-        # ``awaiting`` allows the task to be suspended. ``waiting_for_tasks`` lets the worker warn if all of its slots
-        # are taken by tasks that wait for other tasks.
-        with step_log.waits.awaiting(wait.active), waiting_for_tasks() if wait.active.ids else nullcontext():
+        with step_log.waits.awaiting(wait.active):  # This allows the task to be suspended.
             yield from watcher.wait_until_next(wait)
         with step_log.waits.working():
             return (yield from finish(wait.winner))

@@ -183,6 +183,7 @@ def run_task(app: Any, is_revoked: Callable[[str], bool], name: str, payload: by
     A failure is raised, so that tq stores it. ``Reject(requeue=True)`` becomes ``Snooze(0)``, which queues the task
     again. Celery's ``Retry`` and ``Ignore`` count as normal completion, because Celery sends a retry as a new message.
     """
+    context.may_block = True  # Celery has its own rule about waiting for tasks.
     task = app.tasks[name]
     try:
         message = load_message(app, payload, context.id)

@@ -15,7 +15,6 @@ from tq.worker.attempts.attempt import RunningAttempt
 
 PAUSE_MS_MIN: Final = 1_000
 PAUSE_MS_MAX: Final = 25_000
-UNFIT_ROUNDS_MAX: Final = 3
 STUCK_MS: Final = 30_000  # A process retires if a handler is stuck and no slot has become free for this long.
 SUSPICION_MS: Final = 5_000
 SUSPICIOUS_FAILURES: Final = 2  # Of waits that end earlier with their own timeout, as a connection pool's do.
@@ -39,7 +38,7 @@ class Retirement:
     """Finds a moment at which a process can restart without interrupting a task, and keeps its queues served.
 
     Attributes:
-        is_unfit: Whether the process must not claim again without a replacement, except to avoid a deadlock.
+        is_unfit: Whether the process must not claim again without a replacement.
     """
 
     def __init__(self, reason: str, drain_ms: int, now_ms: int, *, allows_replacement: bool = True) -> None:
@@ -49,8 +48,6 @@ class Retirement:
         self._pause_ms = min(max(drain_ms, PAUSE_MS_MIN), PAUSE_MS_MAX)
         self._pause_until_ms = now_ms + self._pause_ms
         self._long_fences: set[int] = set()  # The attempts that were running when no replacement was available.
-        self._round_fences: set[int] = set()  # The attempts for whose sake an unfit process may claim.
-        self._round_count = 0
 
     def next_step(self, running: Collection[RunningAttempt], now_ms: int, *, replacement_failed: bool = False) -> Step:
         healthy = [attempt for attempt in running if not attempt.is_abandoned]
@@ -60,36 +57,15 @@ class Retirement:
         if replacement_failed or (self.is_unfit and not self._allows_replacement):
             self._long_fences = fences
         if self._long_fences & fences:
-            return self._next_unfit_step(healthy) if self.is_unfit else Step.CLAIM
+            return Step.WAIT if self.is_unfit else Step.CLAIM
         if self._long_fences:  # The pauses grow, so that a worker that always has some long task restarts too.
             self._pause_ms *= 2
             self._long_fences, self._pause_until_ms = set(), now_ms + self._pause_ms
-        if any(attempt.context.task_waits for attempt in healthy):  # The awaited task may need one of the free slots.
-            self._pause_until_ms = now_ms
         if now_ms < self._pause_until_ms:
             return Step.PAUSE
         if self._allows_replacement:
             return Step.REPLACE
         self._long_fences = fences
-        return Step.CLAIM
-
-    def _next_unfit_step(self, healthy: list[RunningAttempt]) -> Step:
-        """Claim only while a task is waiting for another, which may have no other worker.
-
-        The claimed tasks can wait too, and start another *round* when the earlier ones have finished. The rounds are
-        limited, because steady traffic would otherwise suspend the memory limit. The restart's drain then returns the
-        tasks that stay blocked.
-
-        Waits on handles and in ``as_completed`` count, but ``Client.wait`` and loops that poll a task's status do not.
-        """
-        fences = {attempt.fence for attempt in healthy}
-        waiting = {attempt.fence for attempt in healthy if attempt.context.task_waits}
-        if not waiting:
-            return Step.WAIT
-        if not self._round_fences & fences:
-            if self._round_count == UNFIT_ROUNDS_MAX:
-                return Step.RESTART if waiting == fences else Step.WAIT
-            self._round_fences, self._round_count = fences, self._round_count + 1
         return Step.CLAIM
 
 

@@ -15,7 +15,6 @@ import tq
 from tests.integration.cluster.workers.restart_handlers import HANDLERS, hold, mark
 from tq import Snooze
 from tq.worker import core
-from tq.worker.context import waiting_for_tasks
 from tq.worker.handlers import resource_decorator
 from tq.worker.lifecycle import shutdown
 
@@ -93,12 +92,6 @@ async def to_thread(payload, ctx):
     await asyncio.to_thread(convert, payload)
 
 
-def wait_for_task(payload, ctx):
-    hold(payload, ctx)
-    with waiting_for_tasks():
-        hold(b"waiting", ctx)
-
-
 def segfault(payload, ctx):
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     ctypes.string_at(0)
@@ -140,7 +133,7 @@ def check_launcher(payload, ctx):
 
 
 for executor in ("thread", "process"):
-    for handler in (hand_over, clean_up, run_stubborn, join_pool, leave_pool, wait_for_task, segfault, check_launcher):
+    for handler in (hand_over, clean_up, run_stubborn, join_pool, leave_pool, segfault, check_launcher):
         HANDLERS.register(f"{handler.__name__}.{executor}", handler, executor=executor)
 for executor in ("async", "asyncio"):
     HANDLERS.register(f"hand_over.{executor}", ahand_over, executor=executor)

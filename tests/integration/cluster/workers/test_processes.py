@@ -93,17 +93,6 @@ def test_threads_never_see_their_programs_fail(rig: RestartRig, ending: str) -> 
     assert {(info.attempt, info.crashes, info.snoozes) for info in map(rig.client.get, ids)} == {(0, 0, 1)}
 
 
-def test_worker_above_its_memory_limit_claims_for_a_waiting_child_process(rig: RestartRig) -> None:
-    rig.start("--max-memory-mb", "150", "--no-replacement")
-    parent = rig.begin("wait_for_task.process", "parent")
-    rig.result(rig.submit("pid", str(150 << 20)))
-    rig.wait_for_log("has no replacement")
-    (rig.sandbox.folder / "parent.released").touch()
-    rig.result(rig.submit("pid"))
-    rig.finish(parent, "waiting")
-    rig.wait_for_log("worker started", 2)
-
-
 def test_shutdown_lets_lazy_resources_close_their_programs(rig: RestartRig) -> None:
     worker = rig.start("--drain", "0s")
     rig.begin("hold", "long")

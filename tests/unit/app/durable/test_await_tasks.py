@@ -13,6 +13,7 @@ import pytest
 import structlog
 import trio
 
+from tests.support.blocking_waits import block_for
 from tests.unit.app.steps_rig import DurableTaskRig
 from tq import (
     App,
@@ -272,7 +273,7 @@ def test_recorded_group_results_outlive_their_ttl(broker: MemoryBroker) -> None:
 @app.task
 def waits_without_steps() -> str:
     done.append("runs")
-    return slow.submit().result()
+    return block_for(slow.submit())
 
 
 def test_task_without_steps_is_not_replayed_for_a_wait(broker: MemoryBroker) -> None:

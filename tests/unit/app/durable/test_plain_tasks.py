@@ -6,6 +6,7 @@ from uuid import UUID, uuid4
 
 import pytest
 
+from tests.support.blocking_waits import block_for
 from tq import App, Fatal, Finished, Retry, TaskFailed, current, first, group, now, sleep, step
 from tq.testing import inline, memory_broker
 
@@ -82,8 +83,8 @@ PRELUDES = {
     "clock": lambda _app: now(),
     "submission": lambda app: app.tasks["child"].submit(),
     "batch": lambda app: app.tasks["child"].submit_many([()]),
-    "result": lambda app: app.tasks["child"].submit().result(),
-    "group's result": lambda app: group([app.tasks["child"].task()]).submit().result(),
+    "result": lambda app: block_for(app.tasks["child"].submit()),
+    "group's result": lambda app: block_for(group([app.tasks["child"].task()]).submit()),
 }
 
 
@@ -322,7 +323,7 @@ def test_plain_task_may_submit_wait_in_its_slot_and_delegate():
     @app.task
     def parent() -> list[int]:
         current().checkpoint(b"saved")
-        return group([double.task(double.submit(1).result())])
+        return group([double.task(block_for(double.submit(1)))])
 
     with inline(app):
         assert parent.submit().result() == [4]

@@ -23,10 +23,9 @@ def test_long_task_gets_a_replacement_and_is_never_interrupted(drain_ms: int, pa
     assert steps == [Step.PAUSE, Step.REPLACE, Step.REPLACE]
 
 
-def test_task_that_waits_for_another_ends_the_pause_and_a_stuck_one_does_not_count() -> None:
+def test_stuck_task_does_not_delay_the_restart() -> None:
     (attempt,), retirement = create_attempts(1), Retirement("limit", 10_000, 0)
-    attempt.context.task_waits = 1
-    assert retirement.next_step([attempt], 0) is Step.REPLACE
+    assert retirement.next_step([attempt], 0) is Step.PAUSE
     attempt.is_abandoned = True
     assert retirement.next_step([attempt], 0) is Step.RESTART
 
@@ -70,23 +69,3 @@ def test_task_may_block_its_loop_only_alone_and_within_its_timeout() -> None:
     assert not may_block_loop(blocker, [blocker, other], 0)
     blocker.stop_reason = StopReason.CANCEL
     assert not may_block_loop(blocker, [blocker], 0)
-
-
-@pytest.mark.parametrize("allows_replacement", [True, False])
-def test_unfit_process_claims_while_a_task_waits_for_another(allows_replacement: bool) -> None:
-    running, retirement = create_attempts(2), Retirement("limit", 10_000, 0, allows_replacement=allows_replacement)
-    retirement.is_unfit = True
-    assert retirement.next_step(running, 0, replacement_failed=allows_replacement) is Step.WAIT
-    for count, expected in [(1, Step.CLAIM), (0, Step.WAIT)] * 10:
-        running[0].context.task_waits = count
-        assert retirement.next_step(running, 0) is expected
-
-
-def test_endless_series_of_waiting_tasks_does_not_suspend_the_memory_limit() -> None:
-    (*parents, busy), retirement = create_attempts(5), Retirement("limit", 10_000, 0, allows_replacement=False)
-    retirement.is_unfit = True
-    for parent in parents:
-        parent.context.task_waits = 1
-    assert [retirement.next_step([parent], 0) for parent in parents[:3]] == [Step.CLAIM] * 3
-    assert retirement.next_step([parents[3], busy], 0) is Step.WAIT
-    assert retirement.next_step([parents[3]], 0) is Step.RESTART
