@@ -65,6 +65,30 @@ def test_wrong_password_delays_the_next_check() -> None:
     assert not slow.checked[1:]
 
 
+def test_outdated_password_is_checked_once_and_locks_nobody_out() -> None:
+    slow = Slow()
+    for _ in range(PENDING_MAX):
+        slow.check("old")
+    slow.run_ticks()
+    slow.clock.advance_ms(QUEUE_TIMEOUT_MS - 1)
+    for _ in range(1_000):
+        slow.check("old")
+    slow.check("right")
+    slow.clock.advance_ms(1_000)
+    slow.run_ticks()
+    assert (slow.checked, slow.results) == (["old", "right"], [False] * (PENDING_MAX + 1_000) + [True])
+
+
+def test_rejected_password_is_accepted_once_it_is_set() -> None:
+    slow = Slow()
+    slow.check("next")
+    slow.run_ticks()
+    slow.clock.advance_ms(60_000)
+    slow.password_check.check("next", b"next", slow.results.append, b"right")
+    slow.run_ticks()
+    assert slow.results == [False, True]
+
+
 def test_client_authenticates_with_name_and_password(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "ROUNDS", 4)
     rig = Guarded()
