@@ -37,7 +37,7 @@ from tq.client.validation import (
     to_ms,
 )
 from tq.errors import InvalidRequest, StaleFence, TqError
-from tq.model.enums import CANCELLED, RELEASE, SNOOZE
+from tq.model.enums import CANCELLED, RELEASE, SNOOZE, Feature
 from tq.model.reports import Rejection, ReportStatus
 from tq.protocol import messages as m
 from tq.protocol import outcomes
@@ -105,11 +105,13 @@ class SessionOperations:
 
     def open(self, info: dict[str, Any], timeout: Seconds | None) -> Operation[None]:
         """Register the session with the broker, and install the cancellation callback."""
+        # The broker itself charges a task's named limits when it grants the task, and frees them when the lease ends.
+        types = [*self.types, Feature.LIMITS] if 0 < len(self.types) < limits.SESSION_TYPES_MAX else self.types
         try:
             if self._on_cancel is not None:
                 self._operations.core.on_cancel[self.id] = self._on_cancel_pushed
             self.registration = yield from self._operations.request(
-                lambda rid: m.RegisterWorker(rid, self.id, self.name, self.types, self.queues, info),
+                lambda rid: m.RegisterWorker(rid, self.id, self.name, types, self.queues, info),
                 m.RegisterReply,
                 timeout,
             )
