@@ -4,7 +4,11 @@ groups:
   - name: tq
     rules:
       - alert: TqNoLeader
-        expr: sum by (job) (tq_raft_is_leader) == 0 or sum by (job) (up{job=~"tq.*", job!~".*worker.*"}) == 0
+        # A deleted pod has no `up` series. The last clause therefore fires for a day after all nodes have disappeared.
+        expr: >-
+          sum by (job) (tq_raft_is_leader) == 0
+          or sum by (job) (up{job=~"tq.*", job!~".*worker.*"}) == 0
+          or (count by (job) (last_over_time(tq_raft_is_leader[1d])) unless count by (job) (tq_raft_is_leader))
         for: 30s
         labels: {severity: page}
         annotations:
@@ -202,7 +206,7 @@ groups:
       - alert: TqOutboxStalled # every worker with --outbox reports the same table
         expr: max by (job) (tq_outbox_oldest_row_seconds) > 60
         for: 2m
-        labels: {severity: critical}
+        labels: {severity: page}
         annotations:
           summary: "A committed task has waited in the outbox for {{ $value | humanizeDuration }}"
           description: Run `tq doctor --outbox DATABASE`. The log of a worker with --outbox has the reason.

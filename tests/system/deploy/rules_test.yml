@@ -45,6 +45,22 @@ tests:
           - {labels: '{alertname="TqNodeDown"}', value: 1}
           - {labels: '{alertname="TqPeerUnreachable"}', value: 1}
 
+  - name: the pods of one cluster are gone
+    interval: 15s
+    input_series:
+      - {series: 'up{job="tq-shop", instance="a"}', values: "1x8 stale"}
+      - {series: 'tq_raft_is_leader{job="tq-shop", instance="a"}', values: "1x8 stale"}
+      - {series: 'up{job="tq-mail", instance="b"}', values: "1x8 stale"}
+      - {series: 'tq_raft_is_leader{job="tq-mail", instance="b"}', values: "1x8 stale"}
+      - {series: 'up{job="tq-mail", instance="c"}', values: "_x9 1x240"}
+      - {series: 'tq_raft_is_leader{job="tq-mail", instance="c"}', values: "_x9 1x240"}
+    promql_expr_test:
+      - {eval_time: 2m, expr: 'ALERTS{alertstate="firing"}', exp_samples: []}
+      - eval_time: 30m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="TqNoLeader", job="tq-shop"}', value: 1}
+
   - name: one cluster is down and another is healthy
     interval: 15s
     input_series:

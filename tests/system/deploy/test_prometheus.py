@@ -49,6 +49,10 @@ def test_promtool_accepts_config_and_rules(command: tuple[str, ...]) -> None:
     assert process.returncode == 0, process.stdout + process.stderr
 
 
+def test_every_severity_is_one_that_the_manual_routes() -> None:
+    assert {rule["labels"]["severity"] for rule in RULES} == {"page", "warning"}
+
+
 def test_every_alert_has_a_rule_test() -> None:
     rule_tests = Path(__file__).with_name("rules_test.yml").read_text()
     assert [rule["alert"] for rule in RULES if rule["alert"] not in rule_tests] == []
