@@ -46,6 +46,20 @@ def test_only_a_killed_worker_is_reported_and_only_for_a_while(how, running):
         assert find_problems(broker.client) == []
 
 
+def test_explanation_says_that_the_worker_has_disconnected():
+    with memory_broker() as broker:
+        worker, handle = broker.run(app), work.submit()
+        broker.advance(3)
+        healthy = broker.client.explain(handle.id)
+        worker.kill()
+        broker.advance(3)
+        lost = broker.client.explain(handle.id)
+    assert [(each.facts["state"], "is_worker_disconnected" in each.facts) for each in (healthy, lost)] == [
+        ("running", False),
+        ("running", True),
+    ]
+
+
 def test_leader_does_not_keep_the_connections_of_lost_workers():
     def count_connections():
         gc.collect()

@@ -10,6 +10,7 @@ import attrs
 from tq.broker.core.handler_table import handles
 from tq.broker.core.requester import Requester
 from tq.broker.replica.replica import Replica
+from tq.broker.stats.dead_runs import count_latest_runs
 from tq.protocol import messages as m
 from tq.statemachine.views.failures import STEP_MS, FailureGroup, FailureSearch
 from tq.system import Clock
@@ -40,6 +41,7 @@ class FailureHandlers:
             known_failures = {} if self._cached_search is None else self._cached_search.next_cache
             search, index = FailureSearch(known_failures), self._replica.applied_index
             yield from search.run(self._replica.txn)
+            yield from count_latest_runs(self._replica.txn, search.groups.values())
             self._cached_search, self._cache_expires_ms = search, self._clock.monotonic_ms() + CACHE_MS
             self._cached_index = index
         visible = requester.principal.queues
@@ -75,7 +77,7 @@ def _failure_row(group: FailureGroup, current_bucket: int, request: m.Failures) 
     if not request.differing:
         del row["differing"], row["other_message"]
     if not request.overtaken:
-        del row["overtaken"]
+        del row["overtaken"], row["compensations"], row["latest_runs"]
     if not request.is_retry_unsafe:
         del row["is_retry_unsafe"]
     if request.handled:

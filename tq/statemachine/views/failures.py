@@ -21,7 +21,8 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
-from tq.model.enums import State
+from tq.model.enums import CRON_HEADER, STEP_HEADER, State
+from tq.model.task_spec import parse
 from tq.statemachine import replay_only, stored_text
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import Timer
@@ -29,6 +30,7 @@ from tq.statemachine.durable import compensated_children, step_log
 from tq.statemachine.limits import overtaking
 from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.queues.interning import find_name
+from tq.statemachine.schedules import crons
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.key_holders import is_key_held
@@ -78,7 +80,8 @@ class FailureGroup:
     failures in each interval of STEP_MS. ``differing`` counts the tasks with another message than the latest one,
     and ``other_message`` is one of their messages. ``held_keys`` counts the tasks that a retry would make a second
     holder of their unique key. ``handled`` and ``handled_steps`` are the parts of ``dead`` and ``steps`` that need no
-    operator.
+    operator. ``compensations`` and ``latest_runs`` count the dead tasks that are compensations, or the most recently
+    finished runs of their schedules.
     """
 
     queue: str
@@ -97,6 +100,8 @@ class FailureGroup:
     other_message: str = ""
     held_keys: int = 0
     overtaken: int = 0
+    compensations: int = 0
+    latest_runs: int = 0
     handled: int = 0
     handled_steps: dict[int, int] = attrs.field(factory=dict)
     unique_hashes: set[bytes] = attrs.field(factory=set)
@@ -112,6 +117,7 @@ class FailureGroup:
             self.dead += 1
             self.compensated += failure.is_compensated
             self.handled += failure.is_handled
+            self.compensations += failure.is_compensation
             if failure.is_overtaken and not failure.is_compensated:
                 self.overtaken += 1
             elif failure.unique_hash and not failure.is_compensated:
@@ -162,6 +168,9 @@ class Failure:
     unique_hash: bytes = b""  # Set for a dead task with a key that it holds while it runs.
     is_key_held: bool = False
     is_overtaken: bool | None = None  # None unless the task is dead and can be overtaken.
+    is_compensation: bool = False
+    schedule: str = ""  # The name of the schedule that has submitted a dead task.
+    ended_ms: int = 0
 
 
 @attrs.define
@@ -260,6 +269,9 @@ def _read_failure(
     first_ms, bytes_searched = _find_first_occurrence(txn, task, error_type, place)
     message_hash = blake2b(message.encode(errors="replace"), digest_size=8).digest()
     message = message[:MESSAGE_CHARS_MAX]
+    needs_headers = is_dead and (task.flags & t.HAS_PARENTS or crons.has_any(txn))
+    spec = (txn.get(Table.SPECS, id) if needs_headers else None) or b""
+    headers = dict(parse(spec).headers) if spec else {}
     return Failure(
         kind,
         is_dead,
@@ -269,12 +281,15 @@ def _read_failure(
         message,
         is_compensated=steps.is_undone or is_undone_child,
         may_change=may_change,
-        bytes_searched=bytes_searched,
+        bytes_searched=bytes_searched + len(spec),
         message_hash=message_hash,
         is_handled=is_handled,
         unique_hash=unique_hash,
         is_key_held=bool(unique_hash) and is_key_held(txn, unique_hash),
         is_overtaken=overtaking.is_overtaken(txn, id) if is_dead and overtaking.has_rank(txn, task) else None,
+        is_compensation=STEP_HEADER in headers,
+        schedule=headers.get(CRON_HEADER, ""),
+        ended_ms=task.ended_ms if is_dead else 0,
     )
 
 
