@@ -6,6 +6,8 @@
   election.
 - PySyncObj's own vote requests are discarded. tq sends its requests once the node's vote for itself is synced.
 - A vote that PySyncObj grants is sent once it is synced. A received vote counts once, and only in its own term.
+- A node that cannot serve clients soon (``Node.is_recovering``) votes, but ignores TimeoutNow. It campaigns only after
+  it has rejected a candidate's outdated log, because it may then be the only node that can win.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ class Candidate:
     Args:
         known_leader: returns the leader of the current term, if it is another node that has contacted this one.
         send: queues a message for a peer.
+        is_recovering: returns whether this node could not serve clients soon.
 
     Attributes:
         is_leader_missing: the election timer expired or the leader's process exited, and no leader has made contact
@@ -43,6 +46,7 @@ class Candidate:
         syncobj: SyncObjAdapter,
         known_leader: Callable[[], str | None],
         send: Callable[[str, Message], None],
+        is_recovering: Callable[[], bool],
     ) -> None:
         self.is_leader_missing = False
         self._node_id = node_id
@@ -52,6 +56,8 @@ class Candidate:
         self._syncobj = syncobj
         self._known_leader = known_leader
         self._send = send
+        self._is_recovering = is_recovering
+        self._has_rejected_log = False  # Whether a candidate has lacked this node's entries since the leader was lost.
         self._unsynced_votes = UnsyncedVotes(node_id, journal)
 
     def has_live_leader(self, now_s: float) -> bool:
@@ -76,6 +82,7 @@ class Candidate:
                 if granted:
                     self._elections.on_prevote_granted(now_s)
                 elif not self._is_up_to_date(message):
+                    self._has_rejected_log = True
                     self._elections.on_outdated_candidate(now_s)
                 self._send(peer, PreVoteReply(syncobj.term, message.round, granted))
             case PreVoteReply():
@@ -94,7 +101,7 @@ class Candidate:
                 ):
                     syncobj.feed_vote(peer, now_s)
             case TimeoutNow():
-                if syncobj.role is Role.FOLLOWER and self._known_leader() == peer:
+                if syncobj.role is Role.FOLLOWER and self._known_leader() == peer and not self._is_recovering():
                     self.start_election(now_s, transfer=True)
             case _:
                 assert_never(message)
@@ -105,11 +112,18 @@ class Candidate:
         Each round has a number, so that a late reply to an earlier round is not counted.
         """
         self.is_leader_missing = True
+        if self._is_recovering() and not self._has_rejected_log:
+            self._elections.schedule_next_attempt(now_s)
+            return
         round_ = self._elections.start_prevote(self._node_id, now_s)
         journal = self._journal
         request = PreVote(self._syncobj.term, round_, journal.last_index, journal.last_term)
         for peer in self._membership.peers:
             self._send(peer, request)
+
+    def on_leader_contact(self, now_s: float) -> None:
+        self.is_leader_missing = self._has_rejected_log = False
+        self._elections.on_leader_contact(now_s)
 
     def on_leader_exit(self, now_s: float) -> None:
         """Schedule an early election, because the leader's process has exited.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 import attrs
@@ -53,8 +54,8 @@ class CommitQueue:
         self._incoming = incoming
         self._check_healthy = check  # Raises if the node has failed.
 
-    def take(self, limit_bytes: int) -> list[Entry]:
-        """Remove and return the next committed entries, up to ``limit_bytes``. The first entry may exceed the limit."""
+    def take(self, limit_bytes: int, count_max: float = math.inf) -> list[Entry]:
+        """Remove and return the next committed entries, within both limits. The first may exceed ``limit_bytes``."""
         self._check_healthy()
         entries: list[Entry] = []
         if self.delivered_index >= self.commit_index:
@@ -65,7 +66,7 @@ class CommitQueue:
         is_next_entry_compacted = base_index > self.delivered_index and base_index > FIRST_BASE_INDEX
         if self.pending_snapshot is not None or is_next_entry_compacted:
             return entries  # The next entries are in a snapshot that must be installed first.
-        while self.delivered_index < self.commit_index:
+        while self.delivered_index < self.commit_index and len(entries) < count_max:
             entry = self._read_entry(self.delivered_index + 1)
             size += len(entry.data)
             if entries and size > limit_bytes:

@@ -27,6 +27,8 @@ from tq.raft.node import Node
 from tq.raft.read_index import ReadResult
 
 DELIVERY_BATCH_ENTRIES = 8  # A larger batch would delay the follower's next acknowledgement for too long.
+DELIVERY_S_MAX = 0.05
+"""How long a node that is not serving as the leader delivers entries in one pass, before it turns to its sockets."""
 _ROUNDING_S = 0.001
 _FAILURE_GRACE_S = 1.0  # time for the original exception, which is more informative, to end the process
 
@@ -139,6 +141,7 @@ class PassRunner:
         self._on_reads = on_reads
         # The term for which ``on_role(True)`` was called, or 0 if this node is not the leader.
         self._reported_leader_term = 0
+        self._has_work = False  # Whether the latest pass has run out of time for its entries.
 
     def run_once(self) -> bool:
         """Run one pass, and return whether it made progress. Exceptions from the node and the callbacks propagate.
@@ -146,23 +149,27 @@ class PassRunner:
         The callbacks receive the committed entries, the leadership changes and the results of reads, in that order.
         """
         node = self._node
-        last_index = node.last_index
+        last_index, self._has_work = node.last_index, False
         self._before_turn()
         node.turn()
         made_progress = node.last_index != last_index
         queue = node.commit_queue
         is_delayed = (
             node.delays_delivery
+            and node.backlog_since_s is None
             and not (node.is_leader or self._reported_leader_term)
             and queue.commit_index - queue.delivered_index < DELIVERY_BATCH_ENTRIES
         )
-        while not is_delayed and (entries := queue.take(limits.ENTRY_TARGET_BYTES)):
-            made_progress = True
-            self._on_committed(entries)
-        # A node can win an election while it installs a snapshot. It must not act as the leader until the store
-        # contains all earlier committed entries.
-        is_installing = node.is_leader and node.commit_queue.pending_snapshot is not None
-        for role_change in node.take_role_changes() if not is_installing else ():
+        if self._reported_leader_term:
+            while entries := queue.take(limits.ENTRY_TARGET_BYTES):
+                made_progress = True
+                self._on_committed(entries)
+        elif not is_delayed:
+            made_progress |= self._deliver_for_a_while()
+        # A node can win an election while it recovers. It must not act as the leader until the store contains all
+        # earlier committed entries.
+        is_behind = node.is_leader and (queue.pending_snapshot is not None or node.backlog_since_s is not None)
+        for role_change in node.take_role_changes() if not is_behind else ():
             # Report a loss of leadership before any new gain.
             is_leader = node.is_leader and role_change.term == node.term
             if self._reported_leader_term and (not is_leader or role_change.term != self._reported_leader_term):
@@ -176,6 +183,24 @@ class PassRunner:
             made_progress = True
             self._on_reads(reads)
         return made_progress
+
+    def wait_ms(self) -> int:
+        """Return how long the caller may sleep before the next pass."""
+        return 0 if self._has_work else self._node.wait_ms()
+
+    def _deliver_for_a_while(self) -> bool:
+        """Deliver entries one by one, because their size does not show their cost. Return whether there were any."""
+        node, queue = self._node, self._node.commit_queue
+        first_index, started_s = queue.delivered_index, node.read_clock_s()
+        while not self._has_work and (entries := queue.take(limits.ENTRY_TARGET_BYTES, 1)):
+            self._on_committed(entries)
+            is_drained = queue.delivered_index >= queue.commit_index
+            self._has_work = not is_drained and node.read_clock_s() - started_s >= DELIVERY_S_MAX
+        if queue.delivered_index >= queue.commit_index:
+            node.backlog_since_s = None
+        elif node.backlog_since_s is None:
+            node.backlog_since_s = started_s
+        return queue.delivered_index > first_index
 
 
 async def run(
@@ -202,7 +227,7 @@ async def run(
         is_done = False
         try:
             runner.run_once()
-            wakeup.set_timeout(node.wait_ms() / 1000)
+            wakeup.set_timeout(runner.wait_ms() / 1000)
             is_done = True
         finally:
             if not is_done:
@@ -214,7 +239,7 @@ async def run(
     try:
         while not has_failed:
             runner.run_once()
-            wait_ms = node.wait_ms()
+            wait_ms = runner.wait_ms()
             if wait_ms == 0:
                 await trio.lowlevel.checkpoint()
             else:

@@ -142,16 +142,20 @@ class ElectionState:
 
     # ---- prevotes ----------------------------------------------------------------------------------
 
-    def start_prevote(self, own_id: str, now_s: float) -> int:
-        """Start a PreVote round with this node's own prevote, and return the number of the round.
-
-        The election timer is set for the next attempt, in case this round fails.
-        """
+    def schedule_next_attempt(self, now_s: float) -> None:
+        """Set the election timer after it has expired."""
         if now_s < self._fast_failover_end_s:  # The next attempt is this node's next time slot.
             self.deadline_s = now_s + self._fast_failover_interval_s
         else:
             self.restart_timer(now_s)
         self.forget_leader()
+
+    def start_prevote(self, own_id: str, now_s: float) -> int:
+        """Start a PreVote round with this node's own prevote, and return the number of the round.
+
+        The election timer is set for the next attempt, in case this round fails.
+        """
+        self.schedule_next_attempt(now_s)
         self.round += 1
         self._prevotes, self._votes = {own_id}, None
         return self.round

@@ -413,9 +413,9 @@ class Host:
             self._is_woken = False
             self._main_loop.run_once()
             self.synced_entries.update(self.node.journal)  # Show the checkers which entries are now on disk.
-            if not self._is_woken and self.node.wait_ms() > 0:
+            if not self._is_woken and self._main_loop.wait_ms() > 0:
                 break
-        self.wake_ms = now_ms + max(1, self.node.wait_ms())
+        self.wake_ms = now_ms + max(1, self._main_loop.wait_ms())
 
     def _wake(self) -> None:
         self._is_woken = True

@@ -16,6 +16,7 @@ from tests.simulation.cluster.three_brokers import STEP_MS, Brokers
 from tests.unit.broker.snapshot_rig import HeldRunner
 from tq import limits
 from tq.protocol import messages as m
+from tq.raft import messages as raft
 from tq.raft.snapshots import DIRECTORY, find_pending_id
 from tq.sim.disk import PowerLoss
 from tq.sim.random import SeededRandom
@@ -218,25 +219,74 @@ def holding(brokers: Brokers, name: str) -> list[HeldRunner]:
     return works
 
 
-def test_leader_elected_during_installation_serves_afterwards() -> None:
-    """The node has no usable state until the installation finishes."""
+def heal(brokers: Brokers, works: list[HeldRunner]) -> None:
+    """Release the installation, restart the stopped members, and wait until every received snapshot is deleted."""
+    works[0].is_held = False
+    for name, member in brokers.members.items():
+        if member.node is None:
+            brokers.start(name)
+    index = brokers.submit(1)
+    brokers.run_until(lambda: brokers.has_applied(index), "all have caught up")
+    brokers.run_until(lambda: not any(find_pending_id(each.disk) for each in brokers.members.values()), "no files")
+
+
+def is_served_by(brokers: Brokers, name: str) -> bool:
+    broker = brokers[name].broker
+    return broker is not None and broker.is_serving
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("has_newest_entries", [False, True])
+def test_healthy_node_serves_while_the_other_survivor_installs(seed: int, has_newest_entries: bool) -> None:
+    brokers, behind = with_one_behind(seed)
+    works, leader = holding(brokers, behind), brokers.elect()
+    (healthy,) = brokers.members.keys() - {leader, behind}
+    if has_newest_entries:
+        brokers.cut |= {(leader, healthy)}
+    index = brokers.submit(2)
+    brokers.run_until(lambda: brokers[behind].node.journal.durable_index >= index, "it has stored them")
+    assert (brokers[healthy].node.last_index < index) == has_newest_entries
+    brokers.lose_power(leader)
+    brokers.cut.clear()
+    brokers.run_until(lambda: is_served_by(brokers, healthy), "the healthy node serves", within_ms=2_000)
+    brokers.submit(2)
+    assert has_newest_entries or not brokers[behind].node.elections.started_count
+    heal(brokers, works)
+    check(brokers)
+
+
+def test_leadership_is_not_transferred_to_a_node_that_installs() -> None:
     brokers, behind = with_one_behind(6)
     works = holding(brokers, behind)
     brokers.submit(2)
+    leader = brokers[brokers.elect()].node
+    term = leader.term
+    leader.transfer_leadership(behind)
+    brokers.run_until(lambda: leader.transfer_target is None, "the transfer has ended")
+    assert (leader.is_leader, leader.term) == (True, term)
+    heal(brokers, works)
+    check(brokers)
+
+
+def test_leader_elected_during_installation_serves_only_afterwards() -> None:
+    """The other survivor never receives TimeoutNow."""
+    brokers, behind = with_one_behind(6)
+    works, leader = holding(brokers, behind), brokers.elect()
+    (healthy,) = brokers.members.keys() - {leader, behind}
+    brokers.cut |= {(leader, healthy)}
+    brokers.submit(2)
+    brokers.lose_power(leader)
+    brokers.cut.clear()
     node, broker = brokers[behind].node, brokers[behind].broker
-    assert node is not None
-    assert broker is not None
-    leader = brokers[brokers.elect()]
-    assert leader.node is not None
-    leader.node.transfer_leadership(behind)
+    send = node.send
+    node.send = lambda to, data: None if isinstance(raft.decode(data), raft.TimeoutNow) else send(to, data)
     brokers.run_until(lambda: node.is_leader, "it leads")
-    for _ in range(30):
+    for _ in range(100):
         brokers.step()
-    assert node.is_leader
-    assert (broker.is_serving, broker.leadership.proposer.is_idle) == (False, True)
-    for work in works:
-        work.is_held = False
+    assert (node.is_leader, broker.is_serving, broker.leadership.proposer.is_idle) == (True, False, True)
+    works[0].is_held = False
     brokers.run_until(lambda: broker.is_serving, "it serves")
+    heal(brokers, works)
     check(brokers)
 
 

@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 
-from tests.unit.raft.rig import depose, open_node
+from tests.unit.raft.rig import commit, depose, open_leader, open_node
 from tq import limits
 from tq.errors import InternalError, StorageFailed
 from tq.raft import driver
@@ -83,6 +83,25 @@ async def test_entries_precede_role_change_and_proposals_are_serial(broker, auto
     broker.submit(b"d")
     await settle()
     assert broker.log[-1] == b"d"
+
+
+def test_backlog_is_applied_in_bounded_passes_before_the_node_serves():
+    disk, clock, datas = SimDisk(), VirtualClock(), [b"%d" % number for number in range(100)]
+    earlier = open_leader(disk)
+    commit(earlier, *datas)
+    earlier.close()
+    broker = Broker(node := open_node(disk, clock=clock))
+    broker.on_entry = lambda _entry: clock.advance_ms(30)
+    runner = driver.PassRunner(node, broker.before_turn, broker.on_committed, broker.on_role, broker.on_reads)
+    was_recovering = False
+    while True not in broker.log:
+        count = len(broker.log)
+        runner.run_once()
+        assert 1 <= len(broker.log) - count <= 3
+        assert True in broker.log or runner.wait_ms() == 0
+        was_recovering |= node.is_recovering
+    assert [item for item in broker.log if item] == [*datas, True]
+    assert (was_recovering, node.is_recovering, runner.wait_ms() > 0) == (True, False, True)
 
 
 async def test_idle_driver_wakes_twice_a_second(broker, autojump_clock, nursery):
