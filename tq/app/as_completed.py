@@ -29,6 +29,7 @@ from tq.app.state_polling import StatePoller, select_finished
 from tq.client.clock import SteadyClock
 from tq.client.ids import to_bytes, to_text
 from tq.client.models import TaskEvent
+from tq.client.notices import Notices
 from tq.client.sync_client import Client
 from tq.client.unserved_queues import CHECK_INTERVAL_MS, raise_if_unserved
 from tq.errors import (
@@ -41,7 +42,7 @@ from tq.errors import (
     WaitTimeout,
 )
 from tq.model import step_record
-from tq.model.enums import FINAL_STATE_NAMES
+from tq.model.enums import FINAL_STATE_NAMES, PART_HISTORY
 from tq.protocol.addresses import is_embedded
 from tq.util.event_loop import current_loop_library
 from tq.util.seconds import Seconds, as_optional_seconds
@@ -51,6 +52,7 @@ from tq.worker.durable.suspension import ActiveWait
 
 FINAL_EVENTS: Final = sorted(FINAL_STATE_NAMES | {"purged", "group_ended", "group_purged"})
 """The events that mean that a task or group has finished."""
+FAILURE_EVENTS: Final = ("failed", "timed_out")
 POLL_S_MIN: Final = 0.02
 POLLS_PER_TIMEOUT: Final = 50  # How many times the deadline is checked during a timeout in which no event arrives.
 DURABLE_POLL_S: Final = 0.25  # How often a durable task checks whether it should be suspended.
@@ -82,6 +84,7 @@ class Completed[T]:
         self._now_ms: Callable[[], int] | None = None  # The clock of the deadline, which is set with it.
         self._events: Any = None  # The subscription to task events, or None if a new one is needed.
         self._poller: StatePoller | None = None  # Replaces the subscription if the API key does not allow one.
+        self._notices = Notices()
         self._is_durable = False  # Whether the caller is a task with a step history.
         self._has_recorded_children = False  # Whether the tasks have been listed for the caller's cleanup.
         self._poll_ends_ms = 0  # When a durable task next checks whether it should be suspended.
@@ -163,7 +166,10 @@ class Completed[T]:
                 yield from self._start_watching(get_client())
             else:
                 try:
-                    self._on_event((yield Effect(lambda: next(self._events, None), lambda: anext(self._events, None))))
+                    event = yield Effect(lambda: next(self._events, None), lambda: anext(self._events, None))
+                    if event is not None and event.kind in FAILURE_EVENTS and event.id in self._unfinished:
+                        yield from self._show_failures(event.id)
+                    self._on_event(event)
                 except Backpressure:
                     self._events = None  # The events were not read in time, so subscribe again.
         if self._ready:
@@ -178,7 +184,9 @@ class Completed[T]:
         if self._poll_s is None and not self._app.has_client_override and is_embedded(self._app.brokers):
             self._poll_s = CHECK_INTERVAL_MS / 1000
         if (yield from self._may_subscribe()):
-            subscribe = partial(client.events, timeout=self._poll_s, kind=FINAL_EVENTS)
+            is_script = CURRENT.get(None) is None and not self._app.has_client_override
+            kinds = [*FINAL_EVENTS, *FAILURE_EVENTS] if is_script else FINAL_EVENTS
+            subscribe = partial(client.events, timeout=self._poll_s, kind=kinds)
             with suppress(PermissionDenied):
                 self._events = yield Effect(subscribe, subscribe)
         if self._events is None:
@@ -186,6 +194,13 @@ class Completed[T]:
         ids = [*self._unfinished]
         for id in select_finished(ids, (yield from client_call(self._app, Client.states, ids))):
             self._mark_finished(id)
+
+    def _show_failures(self, id: str) -> Effects[None]:
+        if self._notices.is_enabled and self._notices.may_follow(id, SteadyClock().monotonic_ms()):
+            with suppress(NotFound, BrokerUnavailable):  # The wait continues, and reports an outage itself.
+                task = yield from client_call(self._app, Client.get, id, parts=PART_HISTORY)
+                if not task.ended:
+                    self._notices.show_failures(task, self._app.brokers)
 
     def _may_subscribe(self) -> Effects[bool]:
         """Return False inside a task whose API key lacks ``read``. The broker would log each refusal as a warning."""

@@ -11,7 +11,7 @@ from uuid import UUID
 from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge
 from tq.model.enums import FINAL_STATE_NAMES, HOOK_HEADER, STATE_NAMES
-from tq.model.task_spec import Spec, encode, parse
+from tq.model.task_spec import Spec, encode_with, parse
 
 HOOK_STATES: Final = tuple(name for name in STATE_NAMES if name in FINAL_STATE_NAMES)
 """The states that a hook can select."""
@@ -134,7 +134,7 @@ def _split_encoding(template: bytes) -> list[bytes]:
     That ID has a fixed length, so it changes nothing else. Two encodings are compared, because a search for a
     placeholder could also match the template's own text.
     """
-    zeros, ones = (encode(_fill_template(template, _EMPTY_SPEC.id, digit * _UUID_CHARS)) for digit in "01")
+    zeros, ones = (encode_with(_fill_template(template, _EMPTY_SPEC.id, digit * _UUID_CHARS), ()) for digit in "01")
     starts = [at for at, (zero, one) in enumerate(zip(zeros, ones, strict=True)) if zero != one][::_UUID_CHARS]
     ends = [at + _UUID_CHARS for at in starts]
     return [zeros[end:start] for end, start in zip([0, *ends], [*starts, len(zeros)], strict=True)]

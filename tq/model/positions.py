@@ -11,6 +11,7 @@ from typing import Final
 
 # A grant: [spec, attempt, crashes, fence, lease_ms, timeout_ms | None, deadline_ms | None], then the optional fields.
 GRANT_SPEC: Final = 0
+GRANT_ATTEMPT: Final = 1
 GRANT_FENCE: Final = 3
 GRANT_CHECKPOINT: Final = 7
 """The first optional field. A grant ends after the last optional field that its task needs."""

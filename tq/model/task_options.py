@@ -70,11 +70,18 @@ Inputs = tuple[tuple[bytes, str], ...]
 class Retry(NamedTuple):
     """A retry policy. See ``tq.statemachine.attempts.retries``."""
 
-    attempts_max: int = limits.ATTEMPTS_DEFAULT
+    attempts_max: int = 5  # Content hashes include this number for an omitted policy, so it can never change.
     base_ms: int = limits.BACKOFF_BASE_MS_DEFAULT
     factor_milli: int = limits.BACKOFF_FACTOR_MILLI_DEFAULT
     cap_ms: int = limits.BACKOFF_CAP_MS_DEFAULT
     jitter_milli: int = limits.BACKOFF_JITTER_MILLI_DEFAULT
+
+
+OMITTED_RETRY: Final = Retry()
+"""The policy of a task that sets none. Compare it by identity, because a task can set an equal one.
+
+The broker decides how many attempts such a task has (``tq/statemachine/attempts/default_policy.py``).
+"""
 
 
 class LimitUse(NamedTuple):
@@ -99,7 +106,7 @@ class Spec(NamedTuple):
     expires_in_ms: int | None = None
     timeout_ms: int | None = None
     deadline_ms: int | None = None
-    retry: Retry = Retry()
+    retry: Retry = OMITTED_RETRY
     unique: tuple[str, int] | None = None
     idempotency_key: str | None = None
     tags: tuple[str, ...] = ()
@@ -206,7 +213,7 @@ FIELDS: Final = (
         "How long you can retry a dead task before its compensations (undo steps) run. [default: 1d]",
         Duration(0),
     ),
-    Field("retry", "N", "Maximum number of attempts, including the first. [default: 5]", flag="max-attempts"),
+    Field("retry", "N", "Maximum number of attempts, including the first. [default: 20]", flag="max-attempts"),
     Field("unique", "KEY", "Deduplication key. No new task is created while an unfinished task has the same key."),
     Field(
         "idempotency_key",

@@ -60,6 +60,16 @@ REMOVED = {
     "tq replay": {"--patience", "--patience defaults to '2s'", "--patience takes a value"},
 }
 """The old and internal names that this release removes, by location. Their members need no entry."""
+CHANGED_DEFAULTS = {
+    "tq.Context()": {"max_attempts defaults to 5"},
+    "tq.Retry()": {"max_attempts defaults to 5"},
+    "tq.worker.context.Context()": {"max_attempts defaults to 5"},
+    **{
+        f"tq.testing.{name}.run_until_done()": {"timeout defaults to 36000.0"}
+        for name in ("Inline", "MemoryBroker", "Cluster")
+    },
+}
+"""The defaults that this release changes. The changelog has an entry for each."""
 
 
 def surface(code: Path | None, *options: str) -> tuple[Surface, Surface]:
@@ -95,7 +105,7 @@ def find_missing(old: Surface, current: Surface, allowed: dict[str, set[str]]) -
 
 def test_public_interface_is_backward_compatible(previous: Old, current_surface: tuple[Surface, Surface]) -> None:
     offered, required = surface(previous.code)
-    assert find_missing(offered, current_surface[0], REMOVED) == {}
+    assert find_missing(offered, current_surface[0], REMOVED | CHANGED_DEFAULTS) == {}
     existing = {location: names for location, names in current_surface[1].items() if location in offered}
     assert find_missing(existing, required, {}) == {}, "these are newly required"
 

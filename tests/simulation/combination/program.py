@@ -69,7 +69,7 @@ class Program:
             return await self._run(operations, generation)
 
         setup = self.setup
-        options = {"name": MAIN, "queue": MAIN, "give_up_on": NeedsOperator, "retry": Retry(backoff_base=0.1)}
+        options = {"name": MAIN, "queue": MAIN, "give_up_on": NeedsOperator, "retry": Retry(5, backoff_base=0.1)}
         options |= {"codec": codec} if codec else {}
         options |= {"executor": "process"} if (setup.broker, setup.host) == ("real", "worker") else {}
         options |= {} if setup.runtime == "def" else {"runtime": setup.runtime}

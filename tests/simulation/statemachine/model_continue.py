@@ -31,6 +31,7 @@ def continue_as_new(model: Model, task: Task, body: list[Any]) -> None:
     task.first_spec = task.first_spec or task.spec
     task.raw, task.spec = raw, task.spec._replace(inputs=(), **changes)
     task.options = task.options._replace(**options)
+    task.has_default_policy &= "retry" not in options
     task.watched = None
     model.end_lease(task, "continued")
     model.inputs.release_all(finished_run)

@@ -147,6 +147,14 @@ class Crons:
         tasks, overrunning = self.model.tasks, {overrun.spec.id for overrun in self.model.overruns}
         return [id for id in cron["live"] if id in tasks and (tasks[id].state not in FINAL_STATES or id in overrunning)]
 
+    def yields(self, id: bytes) -> bool:
+        """Return whether a run is only waiting for a retry of the default policy."""
+        task = self.model.tasks[id]
+        outcomes = [what for _fence, _attempt, what in task.history if what != "stale"]
+        is_in_backoff = task.state is State.SCHEDULED and task.attempt > 0 and outcomes[-1] in ("failed", "timed_out")
+        is_overrunning = any(overrun.spec.id == id for overrun in self.model.overruns)
+        return is_in_backoff and task.has_default_policy and not task.step_log and not is_overrunning
+
     def run(self, command: c.CronRun) -> Any:
         def do(cron: dict[str, Any]) -> TqError | None:
             trial = dict(cron)
@@ -175,6 +183,10 @@ class Crons:
             return "moved"
         overlap = cron["plan"]["overlap"]
         behind = [] if overlap == "allow" else self.unfinished_runs(cron)
+        if overlap == "skip" and all(map(self.yields, behind)):
+            for id in behind:
+                self.model.to_final(self.model.tasks[id], State.DEAD, "attempts")
+            behind = self.unfinished_runs(cron)
         if behind:
             tasks = [self.model.tasks[id] for id in behind]
             is_queued = any(

@@ -50,6 +50,11 @@ def task_defaults() -> str:
         ("Subject", "Default", "Set with"),
         ("Time limit of an attempt or a task", "None", "`timeout`, `deadline`, `expires_in`"),
         ("Attempts", limits.ATTEMPTS_DEFAULT, "`Retry(max_attempts=)`"),
+        (
+            "Attempts in a step's `Retry()`, in a `map` or after a programming error",
+            limits.ATTEMPTS_SHORT,
+            "`Retry(max_attempts=)`",
+        ),
         ("Attempts of a completion hook", limits.HOOK_ATTEMPTS_DEFAULT, "The hook's `retry`"),
         ("First backoff", duration(limits.BACKOFF_BASE_MS_DEFAULT), "`Retry(backoff_base=)`"),
         ("Growth of the backoff", f"{limits.BACKOFF_FACTOR_MILLI_DEFAULT / 1000:g} times", "`Retry(factor=)`"),

@@ -60,7 +60,7 @@ def used(broker, key=None):
 
 
 def test_submitted_values_precede_declared_ones_which_precede_queue_defaults(broker):
-    start(broker, published(retry=Retry())).stop()
+    start(broker, published(retry=Retry(max_attempts=5))).stop()
     broker.client.set_queue("billing", timeout=99, retry=Retry(max_attempts=9), expires_in=50)
     task = submit(broker.client)
     assert (task.queue, task.timeout, task.attempts_max) == ("billing", 20, 5)

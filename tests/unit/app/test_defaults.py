@@ -78,7 +78,7 @@ def test_attempts_of_a_compensation(retry, attempts, is_child):
         trip.submit()
         broker.advance(120)
         release.submit()
-    assert seen == [attempts, 5 if retry is None else attempts]
+    assert seen == [attempts, 20 if retry is None else attempts]
 
 
 @pytest.mark.parametrize(("options", "is_released"), [({}, True), ({"wait_for_cleanup": False}, False)])
@@ -86,7 +86,7 @@ def test_saga_that_runs_out_of_attempts_is_compensated_before_it_finishes(option
     app, released = App(), []
     release = app.task(name="release")(lambda: released.append(1))
 
-    @app.durable_task(**options)
+    @app.durable_task(retry=Retry(max_attempts=2), **options)
     def trip() -> None:
         step(lambda: None, name="book", undo=release)()
         raise ConnectionError

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tq import App, Conflict, InvalidRequest, InvalidState, TaskExpired, TaskFailed
+from tq import App, Conflict, InvalidRequest, InvalidState, Retry, TaskExpired, TaskFailed
 from tq.cli.commands.explain import suggest_next_steps
 from tq.errors import ConfigError
 from tq.testing import MemoryBroker, cluster, inline, memory_broker
@@ -85,7 +85,8 @@ def waits_for_the_carrier(order: str) -> str:
 def test_early_value_of_the_wrong_type_can_be_replaced(broker: MemoryBroker) -> None:
     broker.client.complete(delivered.question("order-4").spec(), b'{"sig": 1}', content_type="application/json")
     broker.worker(app)
-    handle, id = waits_for_the_carrier.submit("order-4"), delivered.handle(key="order-4").id
+    once = waits_for_the_carrier.options(retry=Retry(max_attempts=1))
+    handle, id = once.submit("order-4"), delivered.handle(key="order-4").id
     with pytest.raises(TaskFailed, match=f"`tq purge {id}`"):
         handle.result()
     broker.client.purge(id)

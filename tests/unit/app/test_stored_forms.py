@@ -10,7 +10,7 @@ from pydantic import BaseModel, Field
 
 from tests.support.json_forms import json_codec
 from tests.support.unchecked_histories import beginning_unchecked_histories
-from tq import App, Conflict, Fatal, TaskFailed, current, sleep, step
+from tq import App, Conflict, Fatal, Retry, TaskFailed, current, sleep, step
 from tq.testing import memory_broker
 
 DAY = 86_400
@@ -157,7 +157,7 @@ def test_saga_keeps_the_cleanup_rules_with_which_it_began(began_without):
         app = App(codec=json_codec() if is_old else None)
         release = app.task(name="release")(lambda: released.append(1))
 
-        @app.durable_task(name="trip", wait_for_cleanup=not is_old)
+        @app.durable_task(name="trip", wait_for_cleanup=not is_old, retry=Retry(max_attempts=1))
         def trip() -> None:
             step(lambda: None, name="book", undo=release)()
             sleep(600)

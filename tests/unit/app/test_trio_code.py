@@ -6,7 +6,7 @@ from textwrap import dedent
 
 import pytest
 
-from tq import TaskFailed
+from tq import Retry, TaskFailed
 from tq.errors import ConfigError
 from tq.testing import memory_broker
 
@@ -144,4 +144,4 @@ def test_error_on_a_chosen_runtime_names_the_other_one(runtime, module, advised,
     with memory_broker() as broker:
         broker.run(tasks.app)
         with pytest.raises(TaskFailed, match=f'runtime="{advised}"'):
-            tasks.price.submit().result(timeout=3600)
+            tasks.price.options(retry=Retry(max_attempts=1)).submit().result(timeout=3600)

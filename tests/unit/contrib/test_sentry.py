@@ -390,3 +390,17 @@ def test_timeout_is_reported_if_the_deadline_passes_during_its_backoff(reported)
         with pytest.raises(TaskFailed):
             slow.submit().result()
     assert reported == ["TimedOut 1"]
+
+
+def test_scheduled_run_is_reported_although_the_next_run_ends_its_retries(reported):
+    app = App(worker_middleware=[SentryWorker()])
+
+    @app.cron("* * * * *")
+    @app.task(name="poll")
+    def poll() -> None:
+        raise ConnectionError
+
+    with memory_broker() as broker:
+        broker.run(app)
+        broker.advance(150)
+    assert reported == ["ConnectionError 1"] * 2

@@ -62,6 +62,7 @@ FINDINGS = [
     ("error_pause", 2, "tq explain", queue(diverged=2, more={"error_pauses": [GROUP]})),
     ("failing_steps", 2, "tq explain", queue(more={"failing_steps": [GROUP]})),
     ("shared_key", 2, "tq explain", queue(more={"shared_keys": [GROUP]})),
+    ("retrying_key", 2, "tq explain", queue(more={"retrying_keys": {**GROUP, "key": "k", "waiting": "id"}})),
     ("schedule_blocked", 1, "tq explain", queue(more={"blocked_schedules": [SCHEDULE]})),
     ("dead", 2, "tq list", queue(dead=2)),
     ("dead", 412, "tq retry", {"failures": [DEAD]}),

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from tq.app.definition import BadArguments, BadResult
 from tq.app.durable.step_call import StepFailed
 from tq.app.options import check_matchers, make_error_check, make_permanence_check
-from tq.app.wrong_calls import is_wrong_call
 from tq.model.enums import RUN_HEADER
 from tq.model.key_errors import is_key_conflict, is_key_mistake
 from tq.verdicts import Verdict, parts_of
+from tq.worker.attempts.programming_errors import is_programming_error, is_wrong_call
 from tq.worker.context import CURRENT, AttemptContext
 from tq.worker.durable.error_pause import pause_at, pause_if_matched
-
-PROGRAMMING_ERRORS: Final = (NameError, ImportError, AttributeError, TypeError)
 
 
 def make_pause_check(pause_on: Any, give_up_on: Any) -> Callable[..., bool] | None:
@@ -52,7 +50,7 @@ def pause_instead_of_failing(context: AttemptContext, error: Exception, give_up_
         return
     has_rejected_key = step_log.is_durable and any(is_key_conflict(part) or is_key_mistake(part) for part in parts)
     is_bug = step_log.size.compensations > 0 and any(
-        isinstance(part, (*PROGRAMMING_ERRORS, BadResult)) or is_wrong_call(part) for part in parts
+        isinstance(part, BadResult) or is_programming_error(part) for part in parts
     )
     gives_up = make_permanence_check(None, give_up_on)
     if (has_rejected_key or is_bug) and not (gives_up and gives_up(step_log.errors.original_of(error))):

@@ -186,7 +186,7 @@ class QueueSummaryCache:
         if self._schedules.by_queue is not previously_blocked:
             queues = sorted({*queues, *(self._names.keys() & {*previously_blocked, *self._schedules.by_queue})})
         earlier = self._findings.by_queue
-        yield from self._findings.refresh(self._applier.txn, self._clock.monotonic_ms())
+        yield from self._findings.refresh(self._applier.txn, self._clock.monotonic_ms(), self._log_time.now_ms())
         if (findings := self._findings.by_queue) != earlier:
             queues = sorted({*queues, *(self._names.keys() & {*earlier, *findings})})
         for queue in queues:

@@ -22,13 +22,13 @@ class TaskFindings:
         self.by_queue: Findings = {}
         self._due_ms = 0
 
-    def refresh(self, txn: ReadTxn, now_ms: int) -> Iterator[None]:
+    def refresh(self, txn: ReadTxn, now_ms: int, log_ms: int) -> Iterator[None]:
         """Search again if that is due, and yield between pages."""
         if now_ms < self._due_ms:
             return
         findings: Findings = {}
         self._due_ms = now_ms
-        for _ in scan_findings(txn, findings):
+        for _ in scan_findings(txn, log_ms, findings):
             self._due_ms += REST_PER_PAGE_MS
             yield
         self.by_queue = findings

@@ -5,6 +5,9 @@ everything else, so another tenant's task stays a conflict. Brokers ignore trace
 their cluster uses TRACE_HEADERS_FORMAT, so those count as volatile too.
 
 An outbox resolves a difference in the policy (``declared_options.POLICY``) in the same way.
+
+A ``Retry`` without ``max_attempts`` had five attempts up to 0.14.0, so a task that such a release has stored is
+matched with those too.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from tq import limits
 from tq.client.effects import Operation
 from tq.client.models import Submitted
 from tq.client.operations.base import BaseOperations
@@ -49,6 +53,19 @@ def resolve_repeats(
             headers = in_batch[spec.idempotency_key or spec.id]
         if (repeat := as_repeat_of(spec, headers, volatile)) != spec:
             repeats[position] = encode_with(repeat, options_of(raws[position]))
+    if repeats:
+        outcomes = yield from _resend(raws, outcomes, repeats, send)
+    return (yield from _adopt_five_attempts([repeats.get(at, raw) for at, raw in enumerate(raws)], outcomes, send))
+
+
+def _adopt_five_attempts(raws: list[bytes], outcomes: list[Submitted], send: Send) -> Operation[list[Submitted]]:
+    repeats: dict[int, bytes] = {}
+    for position, (raw, item) in enumerate(zip(raws, outcomes, strict=False)):
+        # The brokers list the differences for only the first conflicts of a request.
+        if item.outcome == "conflict" and item.error and item.error.detail.get("differs", ["retry"]) == ["retry"]:
+            retry = parse(raw).retry
+            if retry.attempts_max == limits.ATTEMPTS_DEFAULT:
+                repeats[position] = _with_policy(raw, {"retry": retry._replace(attempts_max=limits.ATTEMPTS_SHORT)})
     return (yield from _resend(raws, outcomes, repeats, send)) if repeats else outcomes
 
 

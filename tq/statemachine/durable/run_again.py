@@ -26,8 +26,9 @@ from tq import limits
 from tq.errors import Backpressure, Conflict, InvalidRequest, InvalidState, TqError, from_wire
 from tq.model.enums import FINAL_STATES, RUN_AGAIN_HEADER, RUN_HEADER, State, SubmitOutcome
 from tq.model.positions import SUBMIT_ITEM_ERROR, SUBMIT_ITEM_ID, SUBMIT_ITEM_OUTCOME
-from tq.model.task_spec import ON_DONE, Spec, encode
+from tq.model.task_spec import ON_DONE, Spec
 from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.attempts.default_policy import encode_in_format
 from tq.statemachine.commands import Op, RunAgain
 from tq.statemachine.durable import step_copy, step_log, undo
 from tq.statemachine.tasks import retry_purge, stopping_holders
@@ -120,7 +121,7 @@ def _successor_spec(ctx: ApplyContext, task: Task, spec: Spec, id: bytes) -> Spe
 
 def _submit_successor(ctx: ApplyContext, spec: Spec) -> Task | TqError:
     with ctx.use_state_format():
-        item: Any = submit_unchanged(ctx, encode(spec))
+        item: Any = submit_unchanged(ctx, encode_in_format(spec, ctx.state_format))
     if item[SUBMIT_ITEM_OUTCOME] == SubmitOutcome.CREATED:
         return must_load(ctx, item[SUBMIT_ITEM_ID])
     return (

@@ -41,10 +41,11 @@ from tq.model.divergence import is_durable_row
 from tq.model.enums import ReportOutcome, State
 from tq.model.positions import ITEM_ID, STEP_ITEM_UNDO
 from tq.model.reports import Rejection, ReportStatus, stale_status
-from tq.model.task_spec import ON_DONE, encode, parse
+from tq.model.task_spec import ON_DONE, Spec, parse
 from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import values
+from tq.statemachine.attempts.default_policy import encode_in_format
 from tq.statemachine.commands import StepsAppend
 from tq.statemachine.durable import awaited_children, history_reserve, mailbox, pause_record, references
 from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
@@ -140,7 +141,9 @@ def append_steps(ctx: ApplyContext, command: StepsAppend) -> list[Any] | TqError
         for item in items:
             if item[STEP_ITEM_UNDO] is not None:
                 # Build the spec as it would be submitted. A placeholder stands for the ID of the previous compensation.
-                parse(build_undo(item[STEP_ITEM_UNDO], item[ITEM_ID], _PLACEHOLDER_ID))
+                parse(
+                    encode_in_format(build_undo(item[STEP_ITEM_UNDO], item[ITEM_ID], _PLACEHOLDER_ID), ctx.state_format)
+                )
     except TqError as error:
         return error
     return [ctx.time_ms, [_append_step(ctx, *item) for item in items]]
@@ -248,7 +251,7 @@ def append_resolution(ctx: ApplyContext, task: t.Task, record: bytes) -> bool:
 
 def build_undo(
     raw: bytes, id: bytes, previous_undo: bytes | None, exists: Callable[[bytes], bool] = lambda _id: True
-) -> bytes:
+) -> Spec:
     """Turn the compensation that task ``id`` recorded for a step (the encoded spec ``raw``) into the spec to submit.
 
     The compensation receives the outcome of task ``id`` as its input. It starts only after all of these have finished:
@@ -269,9 +272,7 @@ def build_undo(
         *[dependency for dependency, _condition in spec.depends_on if exists(dependency)],
     }
     # The empty parameter name makes the outcome of task `id` available without passing it as an argument.
-    return encode(
-        spec._replace(depends_on=tuple([(parent, ON_DONE) for parent in sorted(parents)]), inputs=((id, ""),))
-    )
+    return spec._replace(depends_on=tuple([(parent, ON_DONE) for parent in sorted(parents)]), inputs=((id, ""),))
 
 
 def count_records(txn: ReadTxn, task: t.Task) -> int:

@@ -13,6 +13,8 @@ Invariants:
   to search, and the leader supplies the result with CRON_MOVE.
 - The pause, the next run time and the last run belong to the schedule, so they survive a new definition.
 - A retired schedule (``pools.py``) does not run. Declaring, setting or resuming it ends that, like the end of a pause.
+- With the overlap "skip", the default retry policy never makes a schedule skip runs for hours. A run that is only
+  waiting for such a retry becomes dead, and the next run takes over.
 - A run that must wait for earlier runs depends on them. That includes their retries, because a task that will be
   retried has not finished. There can be several earlier runs, because a manual run starts regardless of the others.
 
@@ -50,11 +52,12 @@ from tq.errors import (
 )
 from tq.model import cbor
 from tq.model.declared_options import pin_queue
-from tq.model.enums import FINAL_STATES, STATE_NAMES, SUSPENDED_REASONS, State, SubmitOutcome
+from tq.model.enums import FINAL_STATES, STATE_NAMES, SUSPENDED_REASONS, Reason, State, SubmitOutcome
 from tq.model.task_spec import check_name, parse
 from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.attempts import overrun_record
+from tq.statemachine.attempts import history, overrun_record
+from tq.statemachine.attempts.default_policy import encode_in_format, has_default_policy
 from tq.statemachine.commands import (
     Cancel,
     CronMove,
@@ -67,6 +70,7 @@ from tq.statemachine.commands import (
     Submit,
     Timer,
 )
+from tq.statemachine.durable import step_log
 from tq.statemachine.log_formats import REMOVED_RUNS_FORMAT
 from tq.statemachine.schedules.schedule_spec import ScheduleSpec
 from tq.statemachine.table_scan import scan
@@ -74,6 +78,7 @@ from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import cancel
 from tq.statemachine.tasks.retry_purge import find_response, save_response
 from tq.statemachine.tasks.submit import submit
+from tq.statemachine.tasks.transitions import must_load, to_final
 from tq.statemachine.workflows import inputs
 from tq.store import keys
 from tq.store.tables import Table
@@ -414,6 +419,10 @@ def tick(ctx: ApplyContext, command: CronTick) -> str | TqError:
         return existing
     schedule = attrs.evolve(existing, next_ms=command.next)
     earlier_runs = [] if existing.plan.overlap == "allow" else _unfinished_runs(ctx.txn, existing.last_ids)
+    if existing.plan.overlap == "skip" and all(_yields_to_next_run(ctx.txn, id) for id in earlier_runs):
+        for id in earlier_runs:
+            to_final(ctx, must_load(ctx, id), t.Event.NEXT_RUN, State.DEAD, Reason.ATTEMPTS)
+        earlier_runs = _unfinished_runs(ctx.txn, earlier_runs)
     if earlier_runs:
         if existing.plan.overlap == "skip" or any(
             _is_waiting_for_earlier_run(ctx.txn, id) for id in earlier_runs
@@ -503,7 +512,8 @@ def _submit_run(
     """
     # The schedule remembers its unfinished tasks and the new one, so that it can detect overlapping runs.
     last_ids = [*_unfinished_runs(ctx.txn, schedule.last_ids), id][-limits.CRON_RUNS_SEEN_MAX :]
-    task = _keep_queue(ctx, schedule, schedule.plan.build_task(schedule.name, id, time_ms, earlier_runs))
+    spec = schedule.plan.build_task(schedule.name, id, time_ms, earlier_runs)
+    task = _keep_queue(ctx, schedule, encode_in_format(spec, ctx.state_format))
     with nullcontext() if ctx.state_format < replay_only.SCHEDULED_OPTIONS_FORMAT else ctx.use_state_format():
         item = submit(ctx, Submit([task]))[0]
     # ``submit`` returns a false value for a task that was created normally. For a duplicate, ``holder`` is the task
@@ -532,6 +542,18 @@ def _unfinished_runs(txn: ReadTxn, ids: list[bytes]) -> list[bytes]:
         if (state := _read_state(txn, id)) is not None
         and (state not in FINAL_STATES or overrun_record.find(txn, overrun_record.TASK + id))
     ]
+
+
+def _yields_to_next_run(txn: ReadTxn, id: bytes) -> bool:
+    """Return whether a run is only waiting for a retry of the default policy, and has no steps to finish or undo."""
+    task = t.read_task(txn, id)
+    return (
+        task is not None
+        and has_default_policy(task)
+        and history.is_in_backoff(txn, task)
+        and not step_log.count_records(txn, task)
+        and not overrun_record.find(txn, overrun_record.TASK + id)
+    )
 
 
 def _is_waiting_for_earlier_run(txn: ReadTxn, id: bytes) -> bool:

@@ -18,7 +18,7 @@ from tq.errors import InvalidRequest, PayloadTooLarge, Unsupported
 from tq.model.admin_options import SCHEDULE
 from tq.model.enums import CRON_HEADER, CRON_TIME_HEADER, MISFIRES, OVERLAPS
 from tq.model.task_options import Choice, Duration, Form, Timestamp
-from tq.model.task_spec import ON_DONE, Spec, encode, parse
+from tq.model.task_spec import ON_DONE, Spec, encode_with, parse
 
 NO_ID: Final = bytes(limits.ID_BYTES)
 FORBIDDEN_TASK_OPTIONS: Final = ("idempotency_key", "not_before_ms", "depends_on")
@@ -65,21 +65,19 @@ class ScheduleSpec:
         """Return the fields that differ from their defaults."""
         return {field.name: value for field in _FIELDS if (value := getattr(self, field.name)) != field.default}
 
-    def build_task(self, name: str, id: bytes, time_ms: int, earlier_runs: Sequence[bytes] = ()) -> bytes:
-        """Encode the task for the run at ``time_ms``. It waits until the ``earlier_runs`` have finished."""
+    def build_task(self, name: str, id: bytes, time_ms: int, earlier_runs: Sequence[bytes] = ()) -> Spec:
+        """Return the task for the run at ``time_ms``. It waits until the ``earlier_runs`` have finished."""
         spec = parse(self.task)
         # The headers tell the task which schedule submitted it, and for which time.
         headers = {**dict(spec.headers), CRON_HEADER: name, CRON_TIME_HEADER: str(time_ms)}
         # The jitter, a random extra delay, is derived from the second half of the task's ID, so that all nodes compute
         # the same value.
         random_bits = int.from_bytes(id[8:], "big")
-        return encode(
-            spec._replace(
-                id=id,
-                headers=tuple(sorted(headers.items())),
-                delay_ms=min(spec.delay_ms + random_bits % (self.jitter_ms + 1), limits.DURATION_MS_MAX),
-                depends_on=tuple(sorted([(earlier_id, ON_DONE) for earlier_id in earlier_runs])),
-            )
+        return spec._replace(
+            id=id,
+            headers=tuple(sorted(headers.items())),
+            delay_ms=min(spec.delay_ms + random_bits % (self.jitter_ms + 1), limits.DURATION_MS_MAX),
+            depends_on=tuple(sorted([(earlier_id, ON_DONE) for earlier_id in earlier_runs])),
         )
 
 
@@ -92,7 +90,9 @@ def _check_largest_run(schedule: ScheduleSpec) -> None:
     # Some overlap policies make a run depend on an earlier one, so the sample's ID must differ from that placeholder.
     sample_id = b"\1".rjust(limits.ID_BYTES, b"\0")
     earlier_runs = [NO_ID] if schedule.overlap in ("queue", "cancel") else []
-    parse(schedule.build_task("n" * limits.NAME_CHARS_MAX, sample_id, limits.TIME_MS_MAX, earlier_runs))
+    parse(
+        encode_with(schedule.build_task("n" * limits.NAME_CHARS_MAX, sample_id, limits.TIME_MS_MAX, earlier_runs), ())
+    )
 
 
 def _check_string(name: str, value: object) -> None:

@@ -13,7 +13,7 @@ from uuid import UUID
 
 from tq import limits
 from tq.model.divergence import Cause, without_message
-from tq.model.views import ErrorGroupView, FindingsView, SharedKeyView
+from tq.model.views import ErrorGroupView, FindingsView, RetryingKeysView, SharedKeyView
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import pause_record
 from tq.statemachine.queues.interning import find_name
@@ -21,6 +21,7 @@ from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.key_holders import scan_shared_keys
 from tq.statemachine.views.failing_step import find_failing_step
+from tq.statemachine.views.retrying_keys import scan_retrying_keys
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -37,8 +38,8 @@ Findings = dict[int, FindingsView]
 """The findings by queue number."""
 
 
-def scan_findings(txn: ReadTxn, findings: Findings) -> Iterator[None]:
-    """Add the findings of each queue that has any to ``findings``."""
+def scan_findings(txn: ReadTxn, now_ms: int, findings: Findings) -> Iterator[None]:
+    """Add the findings of each queue that has any to ``findings``. ``now_ms`` is the log time."""
     pauses, steps = _ErrorGroups(), _ErrorGroups()
     # A paused task also has a timer or a lease, and a task can change its state between two pages.
     for count, id in enumerate(dict.fromkeys(_iter_candidates(txn)), 1):
@@ -55,6 +56,10 @@ def scan_findings(txn: ReadTxn, findings: Findings) -> Iterator[None]:
             _add_shared_key(txn, newer, findings.setdefault(newer.queue, {}).setdefault("shared_keys", []))
         if count % KEYS_PER_PAGE == 0:
             yield
+    retrying: dict[int, RetryingKeysView] = {}
+    yield from scan_retrying_keys(txn, now_ms, retrying)
+    for queue, view in retrying.items():
+        findings.setdefault(queue, {})["retrying_keys"] = view
 
 
 class _ErrorGroups:

@@ -13,9 +13,10 @@ from uuid import UUID
 
 from tq import limits
 from tq.model.enums import FINAL_STATES, RUN_AGAIN_HEADER, RUN_HEADER, State
-from tq.model.task_spec import Spec, encode
+from tq.model.task_spec import Spec
 from tq.model.workflow_parts import PARTS_MAX, PartRole
 from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.attempts.default_policy import encode_in_format
 from tq.statemachine.tasks.submit import submit_unchanged
 from tq.statemachine.tasks.task import Membership, Task
 from tq.statemachine.tasks.transitions import load, must_load, read_spec, save
@@ -47,7 +48,7 @@ def _create_successor(ctx: ApplyContext, handler: Task) -> None:
     if workflow is None or dependency_edges.read_state(ctx.txn, id)[0] is not None:
         return
     with ctx.use_state_format():
-        submit_unchanged(ctx, encode(_copy_spec(ctx, handler, id)), checks_length=False)
+        submit_unchanged(ctx, encode_in_format(_copy_spec(ctx, handler, id), ctx.state_format), checks_length=False)
     if load(ctx, id) is None:  # The copy exceeds a limit, such as that for the size of headers.
         return
     if records.is_own_part(ctx.txn, workflow.id, handler.id):

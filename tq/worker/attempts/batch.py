@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple, NoReturn
 
 from tq.errors import InvalidState
-from tq.model.enums import FAIL
+from tq.model.enums import FAIL, Reason
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.charges import AttemptCharges
@@ -53,6 +53,9 @@ class BatchContext(AttemptContext):
             first.give_up_on,
         )
         self.items = self.passed = items
+        self.side_state.has_no_attempts_for_bugs = all(
+            each.context.side_state.has_no_attempts_for_bugs for each in items
+        )
         if first.charges is not None and first.charges.grant_field is not None:
             self.charges = AttemptCharges.from_grant(self, first.charges.grant_field)
 
@@ -110,7 +113,7 @@ def split_outcome(attempt: RunningAttempt, outcome: AttemptOutcome) -> list[tupl
         failure = FailureBody.decode(outcome.body)
         reason = failure.facts.no_retry_reason if failure.is_permanent and failure.facts is not None else ""
         # Halving calls the function again, which only `Fatal` or a policy that retries this error may cause.
-        has_given_up = failure.is_permanent and attempt.handler.give_up_on is not None
+        has_given_up = failure.final_reason is Reason.PERMANENT and attempt.handler.give_up_on is not None
         if reason == FATAL_REASON or not (has_given_up or attempt.context.max_attempts == 1):
             outcome = AttemptOutcome(FAIL, failure._replace(is_shared=True).encode())
     return [(item, outcome) for item in items]

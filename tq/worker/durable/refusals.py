@@ -12,13 +12,12 @@ from tq.runtime.discarded_result import Discarded, is_result_discarded, notify_i
 from tq.util.running_task import CURRENT_STEP
 from tq.util.warn_once import OnceLogger
 from tq.verdicts import Stopped
+from tq.worker.attempts.programming_errors import MISPLACED
 from tq.worker.context import AttemptContext
 
 if TYPE_CHECKING:
     from tq.worker.durable.call_sites import CallSite
 
-MISPLACED: Final = "misplaced"
-"""The entry in the ``detail`` of an ``InvalidState`` for a call that is never allowed at its location in the code."""
 _OLD_MISTAKES: Final = OnceLogger()
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from durable_tasks.fakes import BANK, SHOP
-from tq import App, Fatal, Retry, WaitTimeout, current, sleep, step
+from tq import App, Fatal, WaitTimeout, current, sleep, step
 
 app = App()
 DAY = 24 * 3600
@@ -33,8 +33,7 @@ async def charge(order: str, cents: int) -> str:
     return await BANK.charge(cents, key=current().step_id)
 
 
-# The refund starts when the attempts run out, so they must outlast an outage of the bank or the shop.
-@app.durable_task(retry=Retry(max_attempts=20))
+@app.durable_task
 async def sell(order: str, cents: int) -> str:
     await charge(order, cents)
     await step(SHOP.send)(order)

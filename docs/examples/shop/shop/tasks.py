@@ -16,7 +16,6 @@ from tq import App, Retry, current, resource
 from tq.contrib.outbox import outbox
 
 REPORT_PAGE_ROWS = 1_000
-MAIL_RETRY = Retry(max_attempts=15)  # The default five attempts would not outlast a mail server's outage.
 
 log = logging.getLogger(__name__)
 app = App(
@@ -64,12 +63,12 @@ async def settle(session: AsyncSession, order: Order, status: str) -> bool:
     return await session.scalar(unpaid.values(status=status).returning(OrderRow.id)) is not None
 
 
-@app.task(name="shop.send_receipt", timeout=30, retry=MAIL_RETRY)
+@app.task(name="shop.send_receipt", timeout=30)
 async def send_receipt(to: str, receipt: str, mailer: Mailer = resource()) -> None:
     await mailer.send(to, f"Thank you. Your receipt: {receipt}")
 
 
-@app.task(name="shop.remind", timeout=30, retry=MAIL_RETRY)
+@app.task(name="shop.remind", timeout=30)
 async def remind(to: str, day: date, mailer: Mailer = resource()) -> None:
     await mailer.send(to, f"Your order arrives on {day:%d %B}.")
 

@@ -114,6 +114,11 @@ def flaky_speech(directory: str) -> int:
     return 0
 
 
+@app.task(executor="process", retry=Retry(backoff_base=0))
+def misspelled() -> None:
+    raise NameError
+
+
 @app.task
 def stream_words(gate: str) -> str:
     return _stream_words(gate)

@@ -608,7 +608,7 @@ def test_cancellation_does_not_cascade_to_unowned_tasks(broker: MemoryBroker) ->
     assert other.result(timeout=100) == "slow"
 
 
-@app.durable_task
+@app.durable_task(retry=Retry(max_attempts=5))
 async def takes_what_names_others(**options: str) -> int:
     await notify("before")
     return await add.options(**options).task(1, 2)
@@ -622,7 +622,7 @@ def test_id_or_key_of_another_task_conflicts(broker: MemoryBroker, options: Any)
         handle.result(timeout=3_600)
 
 
-@app.durable_task
+@app.durable_task(retry=Retry(max_attempts=5))
 async def takes_a_member_of_others(id: str) -> None:
     await notify("before")
     await group([add.options(id=id).task(1, 2), add.task(3, 4)], name="mine")

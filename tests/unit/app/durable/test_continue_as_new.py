@@ -193,7 +193,7 @@ def declare_loop(**options):
 
 @pytest.mark.parametrize("has_queue_defaults", [False, True])
 @pytest.mark.parametrize(
-    "retry", [Retry(), Retry(max_attempts=3, backoff_base=1000, jitter=0, cap=1000)], ids=["5", "3"]
+    "retry", [Retry(max_attempts=5), Retry(max_attempts=3, backoff_base=1000, jitter=0, cap=1000)], ids=["5", "3"]
 )
 def test_new_options_apply_to_all_later_runs(retry: Retry, has_queue_defaults: bool) -> None:
     app, loop = declare_loop(priority=220, retry=retry)
@@ -203,7 +203,7 @@ def test_new_options_apply_to_all_later_runs(retry: Retry, has_queue_defaults: b
         broker.run(app)
         handle = loop.submit(1, "fail")
         broker.advance(1500)
-        assert (handle.status().state == "dead") == (retry == Retry())
+        assert (handle.status().state == "dead") == (retry.max_attempts == 5)
         broker.advance(1500)
         status = handle.status()
         assert (status.state, status.attempt, status.priority, status.timeout) == ("dead", retry.max_attempts, 220, 50)

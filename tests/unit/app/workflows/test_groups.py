@@ -318,7 +318,7 @@ def test_replacement_takes_the_members_position(broker: MemoryBroker) -> None:
 def test_task_can_add_to_its_own_group(broker: MemoryBroker) -> None:
     handle = group([spreading.task(2), half.task(8)]).submit()
     assert handle.results() == [2, 4, 1, 1, 0, 0, 0, 0]
-    alone = spreading.submit(1)
+    alone = spreading.options(retry=Retry(max_attempts=1)).submit(1)
     with pytest.raises(TaskFailed, match="not in a group"):
         alone.result()
 

@@ -142,7 +142,7 @@ def test_explicit_retry_policy_overrides_the_queue_default(client: Client) -> No
     client.set_queue("mail", retry=Retry(max_attempts=1), timeout=9)
     explicit = client.submit("echo", queue="mail", retry=Retry())
     implicit = client.submit("echo", queue="mail", tags=["t"])
-    assert (client.get(explicit.id).attempts_max, client.get(implicit.id).attempts_max) == (5, 1)
+    assert (client.get(explicit.id).attempts_max, client.get(implicit.id).attempts_max) == (20, 1)
     assert client.get(explicit.id).timeout == client.get(implicit.id).timeout == 9
 
 
