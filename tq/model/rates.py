@@ -4,7 +4,8 @@ The limiter uses the generic cell rate algorithm (GCRA). Its whole state is one 
 all earlier starts are paid off and a full burst is available again, in nanoseconds of log time. Each task that starts
 advances it by one interval, counting from now at the earliest. A task may start while that time is at most
 ``burst - 1`` intervals ahead of now. Up to ``burst`` tasks can therefore start together, and no period has more starts
-than the rate allows plus one burst. A clock jump of any size allows only one burst.
+than the rate allows plus one burst. A clock jump of any size allows only one burst. ``StrictRate`` lengthens the
+interval, so that a default burst fits into the rate.
 """
 
 from __future__ import annotations
@@ -42,10 +43,15 @@ class Rate(NamedTuple):
         # `-(-a // b)` divides and rounds up.
         return -(-self.per_ms * _NS // self.starts)
 
+    @property
+    def burst_ns(self) -> int:
+        """The time in which a whole burst is paid off."""
+        return self.burst * self.interval_ns
+
     def available(self, moment_ns: int, now_ms: int) -> int:
         """Return how many tasks may start now."""
         interval_ns, now_ns = self.interval_ns, now_ms * _NS
-        return max(0, (now_ns + self.burst * interval_ns - max(moment_ns, now_ns)) // interval_ns)
+        return max(0, (now_ns + self.burst_ns - max(moment_ns, now_ns)) // interval_ns)
 
     def consume(self, moment_ns: int, now_ms: int, count: int) -> int:
         """Return the limiter's state after ``count`` more tasks have started. A negative count refunds starts."""
@@ -57,11 +63,34 @@ class Rate(NamedTuple):
         A slow old rate can leave ``moment_ns`` far in the future, where it would keep blocking tasks. It is therefore
         capped at the time that this rate needs for one burst.
         """
-        return min(moment_ns, now_ms * _NS + self.burst * self.interval_ns)
+        return min(moment_ns, now_ms * _NS + self.burst_ns)
 
     def next_start_ms(self, moment_ns: int) -> int:
         """Return the earliest time at which the next task may start, rounded up to a millisecond."""
-        return max(0, -(-(moment_ns - (self.burst - 1) * self.interval_ns) // _NS))
+        return max(0, -(-(moment_ns - self.burst_ns + self.interval_ns) // _NS))
+
+
+class StrictRate(Rate):
+    """A rate whose periods never have more than ``starts`` starts, unless it has a burst of its own."""
+
+    __slots__ = ()
+
+    @property
+    def interval_ns(self) -> int:
+        early_starts = self._burst - 1 if self._is_default else 0
+        return -(-self.per_ms * _NS // (self.starts - early_starts))
+
+    @property
+    def burst_ns(self) -> int:
+        return self._burst * self.interval_ns
+
+    @property
+    def _burst(self) -> int:
+        return min(self.burst, max(1, self.starts // limits.RATE_BURSTS_MIN)) if self._is_default else self.burst
+
+    @property
+    def _is_default(self) -> bool:
+        return self.burst == _default_burst(self.starts, self.per_ms)
 
 
 def parse(field: str, text: Any) -> Rate:

@@ -527,12 +527,13 @@ class NamedLimits:
 
 
 def earned(rate: LimitValue, elapsed_ms: int) -> Fraction:
-    return Fraction(rate.units * elapsed_ms, rate.per_ms)
+    return (rate.units - (0 if rate.burst else burst(rate))) * Fraction(elapsed_ms, rate.per_ms)
 
 
 def burst(rate: LimitValue) -> Fraction:
     """Return the highest debt at which a rate is open."""
-    return Fraction(rate.burst - 1) if rate.burst else max(earned(rate, 100), Fraction(rate.units, 60))
+    share = min(max(Fraction(100, rate.per_ms), Fraction(1, 60)), Fraction(1, 10))
+    return Fraction(rate.burst - 1) if rate.burst else Fraction(int(rate.units * share * 10**6), 10**6)
 
 
 def needs_of(task: Task) -> Uses:

@@ -29,15 +29,20 @@ class Bucket:
 
     def adopt_rate(self, now: int, rate: Rate) -> None:
         """Switch to a new rate, capping the debt at that rate's burst."""
-        self.owed, self.time = min(self.owed - (now - self.time), rate.burst * interval(rate)), now
+        self.owed, self.time = min(self.owed - (now - self.time), burst(rate) * interval(rate)), now
 
     def free(self, now: int, rate: Rate) -> int:
-        return int(rate.burst - self.at(now) / interval(rate)) if self.at(now) < rate.burst * interval(rate) else 0
+        return int(burst(rate) - self.at(now) / interval(rate)) if self.at(now) < burst(rate) * interval(rate) else 0
+
+
+def burst(rate: Rate) -> int:
+    return rate.burst if "burst" in str(rate) else min(rate.burst, max(1, rate.starts // 10))
 
 
 def interval(rate: Rate) -> Fraction:
     """Return the milliseconds between starts, rounded up to whole nanoseconds."""
-    return Fraction(-(-rate.per_ms * 1_000_000 // rate.starts), 1_000_000)
+    starts = rate.starts if "burst" in str(rate) else rate.starts - burst(rate) + 1
+    return Fraction(-(-rate.per_ms * 1_000_000 // starts), 1_000_000)
 
 
 class QueueLimits:
@@ -94,7 +99,7 @@ class QueueLimits:
                 and not self.bucket(queue).free(self.model.time, rate)
             ):
                 bucket = self.bucket(queue)
-                at = bucket.time + bucket.owed - (rate.burst - 1) * interval(rate)
+                at = bucket.time + bucket.owed - (burst(rate) - 1) * interval(rate)
                 self.timer_ms[queue] = -(-at.numerator // at.denominator)
 
     def timers(self) -> list[tuple[int, bytes]]:

@@ -103,8 +103,8 @@ class QueueOperations(BaseOperations):
             dead_keep: Seconds to retain tasks in the dead-letter queue. Tasks that are already dead are not affected.
             rate: The maximum rate of task starts across all workers, such as ``"100/s"``, ``"5/m"`` or ``"1/10s"``. A
                 burst of tasks can start together. By default, the burst size is the number of starts that the rate
-                allows in 100 ms, and at least 1. For example, it is 10 for ``"100/s"``. To set another size, write
-                ``"100/s burst 20"``.
+                allows in 100 ms, and at least 1. For example, it is 10 for ``"100/s"``. That burst is part of the rate.
+                Another size, as in ``"100/s burst 20"``, comes on top of it.
             concurrency: The maximum number of running tasks across all workers. Lowering it does not stop running
                 tasks.
             key_rate: The default rate limit for tasks that share a ``rate_key``. Each key is limited separately. A

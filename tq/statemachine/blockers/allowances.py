@@ -31,6 +31,7 @@ from tq.statemachine.limits.definitions import limit_id
 from tq.statemachine.limits.key_limit_record import KeyLimit
 from tq.statemachine.limits.named_limit import NamedLimit
 from tq.statemachine.limits.queue_capacity import UNLIMITED
+from tq.statemachine.limits.strict_rates import enforced_rate
 from tq.statemachine.tasks.task import Task, unpack
 from tq.store import keys
 from tq.store.tables import Table
@@ -72,7 +73,7 @@ class Allowances:
         if rate is None:
             return UNLIMITED
         moment_ns = queue_capacity.read_limiter_state_ns(self._txn, self._queue)
-        return self._of_rate(rate, moment_ns, self.running, lambda _task: True)
+        return self._of_rate(enforced_rate(self._txn, rate), moment_ns, self.running, lambda _task: True)
 
     def of_key(self, limit: KeyLimit, rate_keys: int = 1) -> int:
         """Return a key's allowance. A rate key has no running count, so ``rate_keys`` keys share that of the queue."""
@@ -108,7 +109,7 @@ class Allowances:
     def _of_rate(self, rate: Rate, moment_ns: int, running: int, is_user: Callable[[Task], bool]) -> int:
         if not (capacity := rate.available(moment_ns, self._now_ms)):
             return 0
-        burst_ms = (rate.burst - 1) * rate.interval_ns // _NS
+        burst_ms = (rate.burst_ns - rate.interval_ns) // _NS
         rate_now = _OpenRate(rate.next_start_ms(moment_ns), burst_ms, rate.interval_ns, max(capacity, running))
         return self._of_open_rate(rate_now, is_user)
 

@@ -23,8 +23,10 @@ from typing import Final
 
 from tq import limits
 from tq.model.enums import NO_FAILURE, STATE_NAMES
+from tq.model.hooks import check_template
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
+from tq.statemachine.log_formats import HOOK_QUEUES_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.workflows import inputs
@@ -39,13 +41,35 @@ _UUID_VARIANT: Final = 0x80
 
 def find_template(ctx: ApplyContext, task: Task) -> bytes | None:
     """Return the encoded hook that a task triggers by having just finished, or None. Hooks trigger no hooks."""
-    template = ctx.hooks.find_template(
-        ctx.types.names[task.type], ctx.queues.names[task.queue], STATE_NAMES[task.state]
-    )
+    template = select_template(ctx, ctx.types.names[task.type], ctx.queues.names[task.queue], STATE_NAMES[task.state])
     if template is None or task.reason in NO_FAILURE:
         return None
     is_hook = task.flags & t.HAS_PARENTS and ctx.txn.get(Table.KEYS, keys.watched_by(task.id))
     return None if is_hook else template
+
+
+def select_template(ctx: ApplyContext, type_: str, queue: str, state: str) -> bytes | None:
+    """Return the encoded hook for the tasks of a type and queue that finish in ``state``, or None.
+
+    A submitter can choose a queue that no worker has ever served, and that therefore has no route. Such a task gets the
+    hook of its app, if the app's API key allows that queue.
+    """
+    routes = ctx.hooks.by_type.get(type_)
+    if not routes or queue in routes or ctx.state_format < HOOK_QUEUES_FORMAT:
+        return ctx.hooks.find_template(type_, queue, state)
+    app = ctx.manifests.find(type_, queue)
+    if app is None or (name := app.hooks.get(type_)) is None:
+        return None
+    others = [other for other in ctx.manifests.by_type[type_] if type_ not in other.hooks]
+    if any(queue in other.queues or queue == other.tasks[type_].queue for other in others):
+        return None  # The queue belongs to another app that has a task with this name.
+    for own_queue in (app.tasks[type_].queue, *sorted(app.queues)):
+        for version in reversed(routes.get(own_queue, ())):
+            # Another key may have declared this version, and must not learn about a task that it cannot see.
+            hook = check_template(version.template)
+            if (hook.type, hook.queue) == (name, app.tasks[name].queue):
+                return version.template if state in version.states else None
+    return None
 
 
 def schedule(ctx: ApplyContext, watched_id: bytes, template: bytes, wait_ms: int) -> None:

@@ -11,6 +11,7 @@ import attrs
 from tq.model import rates
 from tq.model.rates import Rate
 from tq.statemachine.limits.named_limit import NamedLimit
+from tq.statemachine.limits.strict_rates import are_rates_strict
 from tq.statemachine.queues.queue_settings import DEFAULT, QueueSettings
 from tq.store import keys
 from tq.store.tables import Table
@@ -37,6 +38,7 @@ class KeyLimit:
         used_ms: When the limit was last used or configured.
         rate: The rate that a submission specified, or empty to use the queue's.
         stored_row: The row as it was read, to detect changes.
+        is_strict: Whether its rate includes the default burst (``strict_rates.py``). It is not stored.
     """
 
     id: bytes
@@ -50,6 +52,7 @@ class KeyLimit:
     used_ms: int = 0
     rate: str = ""
     stored_row: bytes = b""
+    is_strict: bool = attrs.field(default=False, kw_only=True)
 
     def pack(self) -> bytes:
         """Encode the limit as it is stored: its counters and times, followed by the text of its rate."""
@@ -78,7 +81,8 @@ class KeyLimit:
     @property
     def effective_rate(self) -> Rate | None:
         """The rate at which tasks with this key may start, or None if it is unlimited."""
-        return _parse_rate(self.rate) if self.rate else self.settings.key_rate
+        rate = _parse_rate(self.rate) if self.rate else self.settings.key_rate
+        return rates.StrictRate(*rate) if rate is not None and self.is_strict else rate
 
     def is_open(self, now_ms: int) -> bool:
         """Return whether the limit allows another task to start."""
@@ -102,6 +106,7 @@ def read_limit(txn: ReadTxn, id: bytes, settings: QueueSettings = DEFAULT) -> Ke
     A key without a row is idle, and uses the concurrency or rate from its queue's ``settings``.
     """
     raw = txn.get(Table.KEYS, keys.key_limit(id))
+    is_strict = id[4] == _RATE_BYTE and are_rates_strict(txn)
     if raw is None:
-        return KeyLimit(id, settings)
-    return KeyLimit(id, settings, *_ROW.unpack_from(raw), raw[_ROW.size :].decode(), raw)  # type: ignore[call-arg]
+        return KeyLimit(id, settings, is_strict=is_strict)
+    return KeyLimit(id, settings, *_ROW.unpack_from(raw), raw[_ROW.size :].decode(), raw, is_strict=is_strict)  # type: ignore[call-arg]

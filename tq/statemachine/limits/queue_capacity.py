@@ -8,6 +8,7 @@ from typing import Final
 
 from tq.model.enums import State
 from tq.statemachine.blockers.kinds import QueueBlocker, QueuePaused, QueueRateReached, QueueSlotsFull
+from tq.statemachine.limits.strict_rates import enforced_rate
 from tq.statemachine.queues.counts import TaskCounts
 from tq.statemachine.queues.queue_settings import QueueSettings, QueueSettingsIndex
 from tq.store import keys
@@ -51,10 +52,10 @@ def check(
         if capacity <= 0:
             return QueueSlotsFull(settings.concurrency, running)
     if settings.rate is not None:
-        limiter_state_ns = read_limiter_state_ns(txn, queue)
-        capacity = min(capacity, settings.rate.available(limiter_state_ns, now_ms))
+        rate, limiter_state_ns = enforced_rate(txn, settings.rate), read_limiter_state_ns(txn, queue)
+        capacity = min(capacity, rate.available(limiter_state_ns, now_ms))
         if not capacity:
-            return QueueRateReached(settings.rate, settings.rate.next_start_ms(limiter_state_ns))
+            return QueueRateReached(rate, rate.next_start_ms(limiter_state_ns))
     return capacity
 
 

@@ -23,6 +23,7 @@ from tq.statemachine.limits.queue_capacity import (
     read_rate_state,
     running_keys,
 )
+from tq.statemachine.limits.strict_rates import enforced_rate
 from tq.statemachine.queues.queue_settings import QueueSettings
 from tq.store import keys
 from tq.store.tables import Table
@@ -121,7 +122,8 @@ def set_rate(ctx: ApplyContext, queue: int, rate: Rate | None) -> None:
         ctx.txn.delete(Table.KEYS, keys.queue_rate(queue))
     elif limiter_state_ns or timer_ms:
         # The 0 means that no timer is set.
-        ctx.txn.put(Table.KEYS, keys.queue_rate(queue), RATE_ROW.pack(rate.adopt(limiter_state_ns, ctx.time_ms), 0))
+        limiter_state_ns = enforced_rate(ctx.txn, rate).adopt(limiter_state_ns, ctx.time_ms)
+        ctx.txn.put(Table.KEYS, keys.queue_rate(queue), RATE_ROW.pack(limiter_state_ns, 0))
 
 
 # ---- Helpers ----
@@ -133,7 +135,7 @@ def _consume_rate(ctx: ApplyContext, queue: int, count: int) -> None:
     if settings is None or settings.rate is None:
         return
     limiter_state_ns, timer_ms = read_rate_state(ctx.txn, queue)
-    limiter_state_ns = settings.rate.consume(limiter_state_ns, ctx.time_ms, count)
+    limiter_state_ns = enforced_rate(ctx.txn, settings.rate).consume(limiter_state_ns, ctx.time_ms, count)
     ctx.txn.put(Table.KEYS, keys.queue_rate(queue), RATE_ROW.pack(limiter_state_ns, timer_ms))
 
 
@@ -141,7 +143,8 @@ def _set_rate_timer(ctx: ApplyContext, queue: int, settings: QueueSettings) -> N
     """Set a timer for the next allowed start, if the rate limit is what blocks the queue and no timer is set yet."""
     assert settings.rate is not None
     limiter_state_ns, timer_ms = read_rate_state(ctx.txn, queue)
-    if not timer_ms and not settings.rate.available(limiter_state_ns, ctx.time_ms):
-        timer_ms = settings.rate.next_start_ms(limiter_state_ns)
+    rate = enforced_rate(ctx.txn, settings.rate)
+    if not timer_ms and not rate.available(limiter_state_ns, ctx.time_ms):
+        timer_ms = rate.next_start_ms(limiter_state_ns)
         ctx.txn.put(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, timer_ms, keys.queue_timer_id(queue)), b"")
         ctx.txn.put(Table.KEYS, keys.queue_rate(queue), RATE_ROW.pack(limiter_state_ns, timer_ms))

@@ -65,7 +65,7 @@ def test_idle_step_does_not_wait_in_vain(reason):
     if reason == "outranked":
         steps.peer.submit(task(9, priority=2, limits=API))
     reply = steps.peer.reply(steps.ask(0, 3, is_idle=True))
-    assert (reply.outcome, reply.delay_ms) == (WAITING, 59_001 if reason == "too late" else 920)
+    assert (reply.outcome, reply.delay_ms) == (WAITING, 60_000 if reason == "too late" else 1_022)
 
 
 @pytest.mark.parametrize("end", ["timeout", "withdrawal", "new leader"])

@@ -29,7 +29,8 @@ def test_rate_allows_a_sixtieth_of_its_period_and_one_more_task_even_into_debt(k
     d.add([1, 2], use(key=key, cost=50), queue="a")
     d.add([3, 4], use(key=key, cost=1000), queue="a")
     assert d.start() == [1, 2, 3]
-    assert (d.wait(9_999), d.start()) == (False, [])
+    # The burst is part of the rate, which pays off 5,900 units in a minute.
+    assert (d.wait(1000 * 60_000 // 5900), d.start()) == (False, [])
     assert (d.wait(1), d.start()) == (True, [4])
 
 
@@ -180,7 +181,7 @@ def test_task_with_two_saturated_limits_starts(key):
 
 def test_overdue_task_ignores_head_starts():
     d = LimitDriver(api=("rate", "5/s"))
-    d.execute(c.QueueSet(d.new_operation_id(), "default", "me", [["wait_max_ms", 100]]))
+    d.execute(c.QueueSet(d.new_operation_id(), "default", "me", [["wait_max_ms", 200]]))
     d.add([1], use(), priority=1, type="other")
     d.add(range(100, 200), use(), priority=200)
     started = []
@@ -381,7 +382,7 @@ def test_key_pays_at_each_rate_that_applied_since_its_last_use():
     for elapsed_ms, rate in ((500, "10/s"), (1_000, "1/h"), (1_000, "1000/s")):
         d.now_ms += elapsed_ms  # No timer fires, so the changes do not reach the key.
         d.execute(c.LimitChange("api", "set", None, "rate", rate))
-    assert d.limit(key="tenant")["keys"][0]["used"] == 100 - 50 - 10
+    assert d.limit(key="tenant")["keys"][0]["used"] == 100 - 45 - 9  # Each rate keeps a tenth for its burst.
 
 
 @each_scope
