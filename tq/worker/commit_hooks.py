@@ -1,4 +1,4 @@
-"""Reports the submissions that are lost when ``Stopped`` aborts the commit hooks of a database transaction.
+"""Reports the submissions that are lost when ``Stopped`` or an error aborts a database transaction's commit hooks.
 
 The hooks cannot report this themselves. The exception may arrive in the application's own hook, or the process may be
 killed while a hook is blocked. Hooks are therefore registered here, so that the interrupting thread can list them.
@@ -22,11 +22,15 @@ Hook = Callable[[], None]
 Tasks = list[tuple[str, str | None]]
 """The type of each task, and its ID if it already has one."""
 
+_INTERRUPTED: Final = "the submitting task was interrupted during a commit or its hooks"
 _UNSENT: Final[dict[ref[Hook], tuple[int, Tasks]]] = {}
 
 
-def track_hook(hook: Hook, tasks: Tasks, thread_id: int) -> Hook:
-    """Wrap a Django commit hook that will submit ``tasks`` in that thread. The list is emptied when it has run."""
+def track_hook(hook: Hook, tasks: Tasks, thread_id: int, *, is_robust: bool = True) -> Hook:
+    """Wrap a Django commit hook that will submit ``tasks`` in that thread. The list is emptied when it has run.
+
+    Unless the hook ``is_robust``, its error makes Django drop the later hooks, whose tasks are then reported.
+    """
 
     @wraps(hook)
     def tracked() -> None:
@@ -37,6 +41,8 @@ def track_hook(hook: Hook, tasks: Tasks, thread_id: int) -> Hook:
             raise
         except Exception:
             tasks.clear()  # The hook reports its own errors.
+            if not is_robust:
+                report_unsent(take_unsent(thread_id), "an earlier submission after the commit has failed")
             raise
         tasks.clear()
 
@@ -61,16 +67,15 @@ def report_if_in_commit(stopped: Stopped) -> None:
         report_unsent(take_unsent(get_ident()))
 
 
-def report_unsent(tasks: Tasks) -> None:
+def report_unsent(tasks: Tasks, cause: str = _INTERRUPTED) -> None:
     """Log one error for each task type, because a log handler may be slow."""
     ids_by_type: dict[str, list[str | None]] = {}
     for name, id in tasks:
         ids_by_type.setdefault(name, []).append(id)
     for name, ids in ids_by_type.items():
         get_submission_logger("tq.contrib.django").error(
-            "tq: task %s may have lost %d submission(s), because the submitting task was interrupted during a commit "
-            "or its hooks. If the data was committed, submit the missing tasks again. To prevent this, use the outbox. "
-            "Task IDs: %s",
+            f"tq: task %s may have lost %d submission(s), because {cause}. If the data was committed, submit the "
+            "missing tasks again. To prevent this, use the outbox. Task IDs: %s",
             name,
             len(ids),
             ", ".join(filter(None, ids)) or "not assigned yet",

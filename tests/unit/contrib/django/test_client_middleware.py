@@ -28,7 +28,7 @@ def report() -> None: ...
 
 ROUTES = {
     "enqueue": lambda **options: invoice.enqueue(),
-    "on_commit": lambda **options: on_commit(report.options(**options)).submit(),
+    "on_commit": lambda **options: on_commit(report.options(**options), robust=True).submit(),
     "submit_on_commit": lambda **options: report.options(**options).submit(),
 }
 

@@ -30,7 +30,7 @@ def page() -> None: ...
 
 SUBMISSIONS = {
     "enqueue": mail.enqueue,
-    "on_commit": on_commit(page).submit,
+    "on_commit": on_commit(page, robust=True).submit,
     "submit": page.submit,
     "submit_many": lambda: page.submit_many([()] * 20),
 }

@@ -131,7 +131,7 @@ def test_old_connections_are_closed_between_async_attempts(broker: MemoryBroker)
     assert on_trio.submit().result(timeout=10) == 1
 
 
-def test_failed_submission_does_not_skip_other_commit_hooks(caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_submission_raises_unless_it_is_robust(caplog: pytest.LogCaptureFixture) -> None:
     away = App("127.0.0.1:1", unreachable_timeout=0.01, timeout=0.02)
     task = away.task(name="t")(len)
     done: list[str] = []
@@ -141,11 +141,27 @@ def test_failed_submission_does_not_skip_other_commit_hooks(caplog: pytest.LogCa
             submit()
             transaction.on_commit(lambda: done.append(name))
 
-    buy(lambda: on_commit(task).submit("a"), "robust")
+    buy(lambda: on_commit(task, robust=True).submit("a"), "robust")
     assert "BrokerUnavailable" in caplog.text
     with pytest.raises(BrokerUnavailable):
-        buy(lambda: on_commit(task, robust=False).submit("a"), "not")
+        buy(lambda: on_commit(task).submit("a"), "not")
     with pytest.raises(BrokerUnavailable):
         on_commit(task).submit("a")  # No other commit hook depends on this one.
     assert done == ["robust"]
     away.close()
+
+
+@pytest.mark.parametrize("using", [None, "other"])
+def test_tasks_of_skipped_hooks_are_logged(broker: MemoryBroker, caplog, using: str | None) -> None:
+    def buy() -> None:
+        with transaction.atomic(using):
+            on_commit(greet, using).submit("before")
+            on_commit(away.task(name="t")(len), using).submit("a")
+            on_commit(greet, using).submit("skipped")
+            on_commit(greet, using, robust=True).submit("skipped")
+
+    with App("127.0.0.1:1", unreachable_timeout=0.01, timeout=0.02) as away, pytest.raises(BrokerUnavailable):
+        buy()
+    transaction.get_connection(using).close()
+    failed, skipped = [record.args for record in caplog.records if record.name == "tq.contrib.django"]
+    assert (len(submitted(broker)), failed[0], skipped[:2]) == (1, "t", (greet.name, 2))
