@@ -9,7 +9,7 @@ import typer
 
 from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env, reports_errors
 from tq.cli.console import print_message
-from tq.cli.options import completion, filters, payload
+from tq.cli.options import completion, filters, payload, shared
 from tq.cli.output import render
 from tq.cli.queue_choice import choose_queue
 
@@ -48,6 +48,7 @@ def signal(
         str | None,
         typer.Option("--payload", metavar="TEXT|@FILE|-", help="Payload of the task to start, as for tq submit."),
     ] = None,
+    content_type: shared.ContentType = None,
     queue: Annotated[
         str | None,
         typer.Option("--queue", "-q", metavar="QUEUE", help="Queue of the task to start. [default: as for tq submit]"),
@@ -72,16 +73,16 @@ def signal(
     """
     from tq.client.task_records import Unique  # `tq --help` must not load the client.
 
-    if start is None and (arguments is not None or queue is not None):
+    if start is None and (arguments, content_type, queue) != (None, None, None):
         raise typer.BadParameter(
-            "--payload and --queue describe a task to start, so they need it", param_hint="--start"
+            "--payload, --content-type and --queue describe a task to start, so they need it", param_hint="--start"
         )
     if value == arguments == "-":
         raise typer.BadParameter("standard input already supplies the signal's value", param_hint="--payload")
     data = payload.read_json(value)
     with connect(context, common) as client:
         if start is not None:
-            to, notice = _build_task_to_start(client, start, task, arguments or "", queue)
+            to, notice = _build_task_to_start(client, start, task, arguments or "", content_type, queue)
         else:
             to, notice = Unique(task) if unique else filters.resolve_id(client, task), ""
         sent = client.signal(to, name, data, content_type=payload.JSON, idempotency_key=idempotency_key)
@@ -95,7 +96,9 @@ def signal(
             render.print_document(attrs.asdict(sent), common.output)
 
 
-def _build_task_to_start(client: Client, type: str, key: str, arguments: str, queue: str | None) -> tuple[Any, str]:
+def _build_task_to_start(
+    client: Client, type: str, key: str, arguments: str, content_type: str | None, queue: str | None
+) -> tuple[Any, str]:
     """Return the ``TaskSpec`` for ``--start``, and a notice to print if the task is started.
 
     The broker submits the task if no unfinished task has the unique key ``key``. The notice may be empty. It reports
@@ -106,6 +109,7 @@ def _build_task_to_start(client: Client, type: str, key: str, arguments: str, qu
     completion.check_name("--start", type)
     if queue is not None:
         completion.check_name("--queue", queue)
-    task_payload = payload.read_payload(arguments, type, None)
+    task_payload = payload.read_payload(arguments, type, content_type)
     choice = choose_queue(client, type, queue, can_reroute=True)
-    return TaskSpec(type, task_payload, queue=choice.queue, unique=key), choice.notice or ""
+    spec = TaskSpec(type, task_payload, queue=choice.queue, unique=key)
+    return spec if content_type is None else attrs.evolve(spec, content_type=content_type), choice.notice or ""

@@ -56,7 +56,7 @@ def _find_problem(text: str, data: bytes, type: str, *, is_declared: bool) -> st
     ):
         return "the payload has several JSON values, but this command submits one task. Run it once for each line"
     example = """ such as '{"name": "value"}'""" if _is_python_task(type) else ""
-    return f"the payload {problem}. Pass JSON{example}, or use `tq submit --content-type`"
+    return f"the payload {problem}. Pass JSON{example}, or set `--content-type`"
 
 
 def read_json(text: str) -> bytes:

@@ -104,3 +104,9 @@ InspectedOutbox = Annotated[
         "use DATABASE_URL.",
     ),
 ]
+ContentType = Annotated[
+    str | None,
+    typer.Option(
+        "--content-type", metavar="TYPE/SUBTYPE", help="Media type of the payload. Set it for one that is not JSON."
+    ),
+]

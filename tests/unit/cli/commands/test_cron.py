@@ -128,3 +128,10 @@ def test_sync_registers_and_prunes_schedules(
     assert run(broker, "sync", "crontasks1", "--prune", "--dry-run").stdout == "would remove: old\n"
     assert run(broker, "sync", "crontasks1", "--prune", "--yes").stdout == "registered: new\nremoved: old\n"
     assert [(one.name, one.by_hand) for one in broker.client.crons()] == [("by-hand", True), ("new", False)]
+
+
+def test_content_type_allows_a_payload_that_is_not_json(broker: MemoryBroker) -> None:
+    command = ("set", "rows", "@daily", "--type", "shop.rows", "--payload", "a,b")
+    assert (run(broker, *command).exit_code, run(broker, *command, "--content-type", "text/csv").exit_code) == (2, 0)
+    task = broker.client.get(run(broker, "run", "rows").stdout.strip())
+    assert (task.payload, task.content_type) == (b"a,b", "text/csv")

@@ -35,3 +35,13 @@ def test_signal_with_start_sends_the_task_to_submit() -> None:
 def test_task_options_without_start_are_rejected() -> None:
     client = FakeClient()
     assert (run(client, "signal", ID, "add", "--payload", "{}").exit_code, client.requests) == (2, [])
+
+
+def test_content_type_allows_a_payload_that_is_not_json() -> None:
+    client = FakeClient(signal=Signalled(ID, is_new=True, has_started=True))
+    command = ("signal", "cart-ana", "add", "1", "--start", "carts.cart", "--payload", "a,b", "-q", "shop")
+    assert (run(client, *command).exit_code, run(client, *command, "--content-type", "text/csv").exit_code) == (2, 0)
+    assert client.requests[-1][1][0] == TaskSpec(
+        "carts.cart", b"a,b", content_type="text/csv", queue="shop", unique="cart-ana"
+    )
+    assert run(client, "signal", ID, "add", "--content-type", "text/csv").exit_code == 2
