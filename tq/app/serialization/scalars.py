@@ -18,6 +18,7 @@ from tq.app.serialization.converters import LeafConverter
 from tq.app.serialization.error_text import json_type_name, short_repr
 from tq.app.serialization.json_values import ConversionError
 from tq.app.serialization.library_advice import library_advice
+from tq.app.serialization.number_digits import find_digits
 from tq.errors import RemoteError
 
 
@@ -99,7 +100,10 @@ def _read_bytes(text: str) -> bytes:
         raise ConversionError(f"must be base64-encoded bytes: {error}") from error
 
 
-def _read_decimal(text: str) -> decimal.Decimal:
+def _read_decimal(data: Any) -> decimal.Decimal:
+    text = data if data.__class__ is str else find_digits(data)
+    if text is None:
+        raise ConversionError(f"must be a string, not {json_type_name(data)} ({short_repr(data)})")
     try:
         return decimal.Decimal(text)
     except decimal.InvalidOperation as error:
@@ -126,7 +130,7 @@ LEAF_CONVERTERS: Final[dict[Any, LeafConverter]] = {
     datetime.datetime: LeafConverter(datetime.datetime, _write_datetime, _require_string(_read_datetime)),
     datetime.time: LeafConverter(datetime.time, _write_time, _require_string(_read_time)),
     datetime.timedelta: LeafConverter(datetime.timedelta, _write_timedelta, _read_timedelta),
-    decimal.Decimal: LeafConverter(decimal.Decimal, str, _require_string(_read_decimal)),
+    decimal.Decimal: LeafConverter(decimal.Decimal, str, _read_decimal),
     os.PathLike: LeafConverter(pathlib.PurePath, str, _require_string(pathlib.Path)),
     **{
         cls: LeafConverter(cls, str, _require_string(cls))

@@ -19,13 +19,14 @@ import threading
 import types
 import typing
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import takewhile
 from typing import Any, Final, get_args, get_origin
 
 from tq.app.serialization.converters import ClassConverter, Converter
 from tq.app.serialization.error_text import class_name, short_repr, type_name
 from tq.app.serialization.json_values import ConversionError, Problem, call_converter
+from tq.app.serialization.number_digits import DIGITS, using_digits
 from tq.app.serialization.tags import TAG_PREFIX, tagged_member
 from tq.app.serialization.unchanged import find_change
 
@@ -168,7 +169,13 @@ class UnionConverter(Converter):
             return {TAG_PREFIX + name: data}
 
     def from_json(self, data: Any) -> Any:
-        return self._convert_memoized(self._read, data)
+        return self._convert_memoized(self._read if DIGITS.get() is None else self._read_with_digits, data)
+
+    def _read_with_digits(self, data: Any) -> Any:
+        """Read a number as a ``Decimal`` only if no member accepts the value otherwise, as in ``Decimal | int``."""
+        with suppress(ConversionError), using_digits(None):
+            return self.from_json(data)
+        return self._read(data)
 
     def _convert_memoized(self, convert: Callable[[Any], Any], value: Any) -> Any:
         """Call ``convert(value)``, or reuse the result or error of an earlier call for the same object.

@@ -10,7 +10,7 @@ import base64
 import json
 import types
 import typing
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
 
 import attrs
@@ -95,9 +95,9 @@ def _reject_constant(text: str) -> None:
     raise ValueError(f"JSON does not allow {text}")
 
 
-def loads(text: str | bytes) -> Any:
+def loads(text: str | bytes, parse_float: Callable[[str], Any] | None = None) -> Any:
     """Parse JSON strictly, rejecting NaN and Infinity. Raises ValueError or RecursionError."""
-    return json.loads(text, parse_constant=_reject_constant)
+    return json.loads(text, parse_float=parse_float, parse_constant=_reject_constant)
 
 
 def dumps(value: Any) -> bytes:

@@ -22,6 +22,7 @@ from tq.client.validation import is_unicode
 from tq.errors import InvalidRequest
 from tq.model import rates
 from tq.model import task_options as options
+from tq.web.api.exact_numbers import ExactNumber
 
 Schema = dict[str, Any]
 _NUMBER: Final = re.compile(r"-?\d+(\.\d+)?([eE][+-]?\d+)?", re.ASCII)
@@ -100,6 +101,7 @@ class Number:
 
     def validate(self, field: str, value: Any) -> int | float:
         expected = "an integer" if self.is_integer else "a number"
+        value = float(value.text) if isinstance(value, ExactNumber) else value
         if isinstance(value, bool) or not isinstance(value, (int, float)) or not self.minimum <= value <= self.maximum:
             raise InvalidRequest.of(field, value, f"must be {expected} from {self.minimum:,} to {self.maximum:,}")
         if self.is_integer and value != int(value):

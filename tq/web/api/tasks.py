@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import binascii
-import json
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -32,6 +31,7 @@ from tq.model.enums import EVENT_KINDS, KEY_STATUSES, STATE_GROUPS, STATE_NAMES
 from tq.model.task_options import FIELDS, LimitUse
 from tq.model.task_spec import JSON
 from tq.model.views import AttemptError
+from tq.web.api import exact_numbers
 from tq.web.api.operations import endpoint
 from tq.web.api.schemas import (
     AnyJson,
@@ -98,9 +98,9 @@ def _build_spec(
 def encode_json(value: Any) -> bytes:
     """Encode a value as compact JSON. Raises InvalidRequest if it contains a number that JSON cannot represent."""
     try:
-        return json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
+        return exact_numbers.dump(value, ensure_ascii=False).encode()
     except UnicodeEncodeError:  # The value contains a lone surrogate, which only an escape can encode.
-        return json.dumps(value, separators=(",", ":")).encode()
+        return exact_numbers.dump(value, ensure_ascii=True).encode()
     except ValueError, RecursionError:
         raise InvalidRequest.of("payload", "a value", "must contain only numbers that fit in a 64-bit float") from None
 
