@@ -1,7 +1,8 @@
 """Builds the images in deploy/ and runs them with podman in a separate network namespace.
 
-``TQ_BASE`` can name a base image in a registry. Otherwise, debootstrap builds one from Debian packages, and podman
-caches it. Only one run can be in progress on a machine, because podman shares one DNS server among all its networks.
+``TQ_BASE`` can name a base image in a registry. Otherwise, debootstrap builds one from Debian packages and
+conda-forge's Python, and podman caches it. Only one run can be in progress on a machine, because podman shares one DNS
+server among all its networks.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ from typing import Any, Self
 from tests.system.hosts.network import Namespace
 
 ROOT = Path(__file__).parents[3]
-REQUIRED_COMMANDS = ("podman", "runc", "debootstrap", "unshare", "nsenter", "curl", "iptables")
-SUITE, PACKAGES = "bookworm", "python3,python3-venv,ca-certificates"
-BASE, TQ = "localhost/tq-test-base", "localhost/tq-test"
+REQUIRED_COMMANDS = ("podman", "runc", "debootstrap", "micromamba", "unshare", "nsenter", "curl", "iptables")
+SUITE, PACKAGES = "bookworm", "ca-certificates"
+PYTHON = "3.15"
+BASE, TQ = f"localhost/tq-test-base:{PYTHON}", "localhost/tq-test"
 CERTIFICATES = "/etc/ssl/certs"  # Mounted from the host, so that pip trusts the same certificates.
 BUILD_SECONDS_MAX = 1_200
 SETTINGS = """
@@ -56,7 +58,8 @@ def skip_reason() -> str | None:
         return "containers in a network of their own need root"
     missing = [name for name in REQUIRED_COMMANDS if shutil.which(name) is None]
     return (
-        f"needs {', '.join(missing)} (Debian: podman, runc, netavark, aardvark-dns, debootstrap, curl, iptables)"
+        f"needs {', '.join(missing)} (Debian: podman, runc, netavark, aardvark-dns, debootstrap, curl, iptables; "
+        "conda-forge: micromamba)"
         if missing
         else None
     )
@@ -122,9 +125,19 @@ class Podman(Engine):
             with tempfile.TemporaryDirectory(prefix="tq-base-") as folder:
                 root, packed = Path(folder, "root"), Path(folder, "root.tar")
                 run(["debootstrap", "--variant=minbase", f"--include={PACKAGES}", SUITE, str(root)], self.environ)
+                self._add_python(root)
                 run(["tar", "--create", f"--file={packed}", f"--directory={root}", "."], self.environ)
                 run(["podman", "import", str(packed), BASE], self.environ)
         return BASE
+
+    def _add_python(self, root: Path) -> None:
+        """Install Python as the manual does, because Debian's is too old. Like Docker's image, it is also ``python3``."""
+        prefix = f"/opt/python{PYTHON}"
+        location = (f"--prefix={root}{prefix}", f"--relocate-prefix={prefix}", "--always-copy")
+        packages = ("--override-channels", "--channel=conda-forge", f"python={PYTHON}")
+        run(["micromamba", "create", "--quiet", "--yes", *location, *packages], self.environ)
+        for name in ("python3", f"python{PYTHON}"):
+            (root / "usr/local/bin" / name).symlink_to(f"{prefix}/bin/python{PYTHON}")
 
     def base_with_wheels(self, *sources: Path) -> str:
         """Return a base image in which pip can install tq from these source trees without a network."""

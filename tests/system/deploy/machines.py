@@ -13,8 +13,6 @@ from pathlib import Path
 from tests.integration.upgrade.released import PREVIOUS, unpack
 from tests.system.deploy.containers import ROOT, Podman, eventually, run
 
-MANUAL_RELEASE = "1df5c976"
-"""0.12.0, the last release without deploy/install.sh. The machines' clone has it as the tag ``manual``."""
 SOURCE = ("pyproject.toml", "README.md", "LICENSE", ".gitattributes", "tq", "deploy")
 HOSTS = ("broker1", "broker2", "broker3")
 INIT = "tq config init ~/cluster --host broker1 --host broker2 --host broker3"
@@ -46,12 +44,11 @@ def blocks(heading: str, page: str = "deployment") -> list[tuple[str, str]]:
 def machines(*names: str) -> Iterator[Machines]:
     """Start machines on which tq is not installed."""
     with tempfile.TemporaryDirectory(prefix="tq-machines-") as folder, Podman() as podman:
-        old_source, previous_source, origin = Path(folder, "old"), Path(folder, "previous"), Path(folder, "origin")
-        for source, commit in ((old_source, MANUAL_RELEASE), (previous_source, PREVIOUS.commit)):
-            source.mkdir()
-            unpack(source, commit, ".")
-        _create_repository(old_source, previous_source, origin)
-        base = podman.base_with_wheels(ROOT, old_source, previous_source)
+        previous_source, origin = Path(folder, "previous"), Path(folder, "origin")
+        previous_source.mkdir()
+        unpack(previous_source, PREVIOUS.commit, ".")
+        _create_repository(previous_source, origin)
+        base = podman.base_with_wheels(ROOT, previous_source)
         image = podman.build("localhost/tq-test-machine", IMAGE.format(base=base))
         podman("network", "create", NETWORK)
         started = Machines(podman, names)
@@ -71,16 +68,15 @@ def machines(*names: str) -> Iterator[Machines]:
             podman("network", "rm", "--force", "--time=0", NETWORK)
 
 
-def _create_repository(old_source: Path, previous_source: Path, origin: Path) -> None:
-    """Commit two releases and then the working tree, because deploy/install.sh installs only commits."""
+def _create_repository(previous_source: Path, origin: Path) -> None:
+    """Commit the previous release and then the working tree, because deploy/install.sh installs only commits."""
     script = f"""
         git init --quiet --bare "$GIT_DIR"
-        cd "$1"; export GIT_WORK_TREE=.; git add {" ".join(SOURCE)}; {COMMIT}; git tag manual
-        cd "$2"; git add {" ".join(SOURCE)}; {COMMIT}; git tag previous
-        cd "$3"; git add {" ".join(SOURCE)}; {COMMIT}
+        cd "$1"; export GIT_WORK_TREE=.; git add {" ".join(SOURCE)}; {COMMIT}; git tag previous
+        cd "$2"; git add {" ".join(SOURCE)}; {COMMIT}
     """
     run(
-        ["sh", "-ec", script, "sh", str(old_source), str(previous_source), str(ROOT)],
+        ["sh", "-ec", script, "sh", str(previous_source), str(ROOT)],
         {**os.environ, "GIT_DIR": str(origin)},
     )
 

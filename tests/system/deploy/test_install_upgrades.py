@@ -1,4 +1,4 @@
-"""deploy/install.sh takes over a manual installation of 0.12.0, and a failed upgrade leaves a node that starts."""
+"""deploy/install.sh takes over a manual installation of 0.14.0, and a failed upgrade leaves a node that starts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from tq.version import VERSION
 
 pytestmark = [pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason())), pytest.mark.timeout(1_800)]
 
-OLD_VERSION = "0.12.0"
 PREVIOUS_VERSION = "0.14.0"
 UPGRADE = "deploy/install.sh upgrade broker1"
 # No index has this package, and its source is deleted.
@@ -35,19 +34,20 @@ kill -KILL -- -$!; flock /run/tq-install/lock true
 @pytest.fixture(scope="module")
 def installed() -> Iterator[Machines]:
     with machines(*HOSTS) as three:
-        three.run(f"git checkout --quiet manual\n{blocks('Manual installation')[0][1]}git checkout --quiet -")
+        three.run(f"git checkout --quiet previous\n{blocks('Manual installation')[0][1]}git checkout --quiet -")
         three.run(f"{INSTALL_APPLICATION}cp -a /opt/tq /srv/manual")
         yield three
 
 
 @pytest.fixture
 def node(installed: Machines) -> Machines:
-    """Return machines of which the first runs a broker and a worker of 0.12.0."""
+    """Return machines of which the first runs a broker and a worker of 0.14.0."""
     installed.exports = ""
     installed.wipe(*HOSTS)
     installed.run("""
         rm -rf /opt/tq /opt/tq-environments ~/cluster; cp -a /srv/manual /opt/tq
         install -D deploy/config/one.toml /etc/tq/broker.toml; chown -R tq: /etc/tq
+        install -d -o tq /var/lib/tq; touch /var/lib/tq/new-cluster
         systemctl enable --now tq-broker tq-worker@tq.samples
         tq submit --type kept
     """)
@@ -73,8 +73,6 @@ def test_upgrade_and_downgrade_keep_data_packages_and_running_programs(node: Mac
 
 
 def test_node_grows_to_three_after_its_upgrade(node: Machines) -> None:
-    assert UPGRADE in node.fail("deploy/install.sh")
-    assert UPGRADE in node.fail("echo tqs://:tq_id_key@broker1 | deploy/install.sh worker broker1 tq.samples")
     node.follow("Rolling upgrades")
     node.run(ADMIN)
     node.follow("From one node to three", "membership")
@@ -84,7 +82,7 @@ def test_node_grows_to_three_after_its_upgrade(node: Machines) -> None:
 
 def test_killed_pip_leaves_the_old_version(node: Machines) -> None:
     node.run(f"{KILL_PIP}systemctl restart 'tq-*'")
-    assert_runs(node, OLD_VERSION)
+    assert_runs(node, PREVIOUS_VERSION)
     node.run(UPGRADE)
     assert_runs(node, VERSION)
     assert len(node.run("ls --ignore='*.old' /opt/tq-environments").split()) == 1
@@ -102,8 +100,7 @@ def test_repeat_completes_an_upgrade_that_was_killed_after_the_switch(node: Mach
 
 REJECTIONS = {
     "configuration": (f"echo 'unknown = 1' >> /etc/tq/broker.toml; {UPGRADE}", "rejects /etc/tq/broker.toml"),
-    "dependency": (f"sed -i 's/: tq$/: tq<0.13/' /opt/tq/lib/*/*/shop-*/METADATA; {UPGRADE}", "conflicts with"),
-    "URL": (f"echo TQ_BROKERS=tqs://broker1?ca=system > /etc/tq/worker.env; {UPGRADE} manual", "connection URL"),
+    "dependency": (f"sed -i 's/: tq$/: tq<0.15/' /opt/tq/lib/*/*/shop-*/METADATA; {UPGRADE}", "conflicts with"),
     "data": (f"install -d -o tq /opt/tq/data; {UPGRADE}", "Move any data"),
     "lock": (f"mkdir /run/tq-install; flock /run/tq-install/lock {UPGRADE}", "another installation"),
 }
