@@ -33,8 +33,8 @@ def run_tests(resolution: str, python_version: str) -> bool:
         options = ("--python", python, "--resolution", resolution, "--extra", "certs", "--output-file", pins)
         run(*UV, "pip", "compile", *options, "pyproject.toml")
         run(*UV, "pip", "install", "--python", python, "--requirement", pins, "--editable", ".", *TEST_TOOLS)
-        # Libraries of different ages warn about each other's interfaces.
-        options = ("-q", "-W", "default::DeprecationWarning", "-m", "not (slow or hypothesis)")
+        # Libraries of different ages warn about each other's interfaces, and Python warns about their syntax.
+        options = ("-q", "-Wdefault::DeprecationWarning", "-Wdefault::SyntaxWarning", "-m", "not (slow or hypothesis)")
         return subprocess.run([python, "-m", "pytest", *options, *TESTS], cwd=ROOT, check=False).returncode == 0
 
 

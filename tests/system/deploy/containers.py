@@ -131,7 +131,7 @@ class Podman(Engine):
         return BASE
 
     def _add_python(self, root: Path) -> None:
-        """Install Python as the manual does, because Debian's is too old. Like Docker's image, it is also ``python3``."""
+        """Install Python as the manual does, because Debian's is too old. As in Docker's image, it is ``python3``."""
         prefix = f"/opt/python{PYTHON}"
         location = (f"--prefix={root}{prefix}", f"--relocate-prefix={prefix}", "--always-copy")
         packages = ("--override-channels", "--channel=conda-forge", f"python={PYTHON}")
