@@ -16,6 +16,7 @@ import sqlalchemy.orm  # noqa: F401 - it must be imported before `folder` replac
 
 from tests.support.example_warnings import check_records
 from tests.unit.worker.jobs import create_context
+from tq import Retry
 from tq.model.enums import COMPLETE
 from tq.testing import inline, memory_broker
 from tq.worker.executors.invoke import invoke
@@ -98,7 +99,7 @@ def test_failed_attempt_leaves_nothing_in_the_scoped_session(folder: Path) -> No
     module = sys.modules["sessions"]
     with closing(sqlite3.connect("shop.db")) as db, inline(module.app):
         db.execute("create table orders (number)")
-        module.add_order.submit("invalid")
+        module.add_order.options(retry=Retry(max_attempts=2)).submit("invalid")
         module.add_order.submit("7")
         assert db.execute("select * from orders").fetchall() == [("7",)]
     module.Session.get_bind().dispose()

@@ -11,6 +11,7 @@ from documents import tasks
 from documents.provider import Provider
 from documents.tasks import QuotaExceeded, documents_left, submit
 
+from tq import Retry
 from tq.testing import MemoryBroker, memory_broker
 
 
@@ -73,6 +74,7 @@ def test_document_finishes_if_its_batch_keeps_failing(
         raise ConnectionError
 
     monkeypatch.setattr(provider, "embed", fail)
+    broker.client.set_queue("default", retry=Retry(max_attempts=2))
     assert submit("acme", "Hello\n\nBye", is_paid=True).result().vector_keys == [None, None]
 
 

@@ -100,7 +100,7 @@ def test_id_is_read_from_spec() -> None:
         (0, "next task of type 'echo' in queue 'default'"),
         (1, "behind 1 task of type 'echo' in queue 'default'"),
         (2, "due in 1 s"),
-        (3, "running on worker for 11 ms (attempt 1 of 5)"),
+        (3, "running on worker for 11 ms (attempt 1 of 20)"),
         (4, "completed by worker in attempt 1"),
         (5, "before it started"),
         (6, "`expires_in`"),
@@ -124,7 +124,7 @@ def test_explain_describes_failed_snoozed_and_cancelling_tasks() -> None:
     d.report(*two, Outcome.SNOOZE, 500)
     d.execute(c.Cancel([id_of(3)], 2_500))
     text = [queries.explain(d.txn, id_of(n), d.now_ms, None)[0] for n in (1, 2, 3)]
-    assert "attempt 1 of 5 failed" in text[0]
+    assert "attempt 1 of 20 failed" in text[0]
     assert all(part in text[1] for part in ("snoozed", "due in 500 ms"))
     assert all(part in text[2] for part in ("grace period", "2.5 s"))
     d.execute(c.Cancel([id_of(2)], 10))
@@ -148,11 +148,11 @@ def test_explain_reports_progress_of_finished_tasks() -> None:
     d.advance(Timer.GRACE)
     assert {n: queries.explain(d.txn, id_of(n), d.now_ms, None)[0] for n in (1, 2, 3, 4, 5, 6)} == {
         1: "dead: its deadline passed before it started",
-        2: "dead: its deadline passed while attempt 1 of 5 was running on worker",
-        3: "dead: its deadline passed after 1 of 5 attempts; last error: E: m",
-        4: "dead: its deadline passed while attempt 1 of 5 was running on worker",
+        2: "dead: its deadline passed while attempt 1 of 20 was running on worker",
+        3: "dead: its deadline passed after 1 of 20 attempts; last error: E: m",
+        4: "dead: its deadline passed while attempt 1 of 20 was running on worker",
         5: "dead: its only attempt failed; last error: E: m",
-        6: "cancelled while attempt 1 of 5 was running on worker",
+        6: "cancelled while attempt 1 of 20 was running on worker",
     }
     assert d.execute(c.Retry(d.new_operation_id(), [id_of(6)]))
     d.now_ms += 1
