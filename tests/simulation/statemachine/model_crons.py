@@ -147,6 +147,11 @@ class Crons:
         tasks, overrunning = self.model.tasks, {overrun.spec.id for overrun in self.model.overruns}
         return [id for id in cron["live"] if id in tasks and (tasks[id].state not in FINAL_STATES or id in overrunning)]
 
+    def is_queued(self, id: bytes) -> bool:
+        task = self.model.tasks[id]
+        is_waiting = task.state is State.WAITING and task.reason not in ("asleep", "diverged", "cleanup")
+        return is_waiting or bool(task.successor_wait and not task.fence)
+
     def yields(self, id: bytes) -> bool:
         """Return whether a run is only waiting for a retry of the default policy."""
         task = self.model.tasks[id]
@@ -183,15 +188,14 @@ class Crons:
             return "moved"
         overlap = cron["plan"]["overlap"]
         behind = [] if overlap == "allow" else self.unfinished_runs(cron)
-        if overlap == "skip" and all(map(self.yields, behind)):
-            for id in behind:
+        started = [id for id in behind if not self.is_queued(id)]
+        is_queued = started != behind
+        if (overlap == "skip" or (overlap == "queue" and is_queued)) and started and all(map(self.yields, started)):
+            for id in started:
                 self.model.to_final(self.model.tasks[id], State.DEAD, "attempts")
-            behind = self.unfinished_runs(cron)
+            behind, is_queued = self.unfinished_runs(cron), False
         if behind:
             tasks = [self.model.tasks[id] for id in behind]
-            is_queued = any(
-                t.state is State.WAITING and t.reason not in ("asleep", "diverged", "cleanup") for t in tasks
-            ) or any(t.successor_wait and not t.fence for t in tasks)
             if overlap == "skip" or is_queued:
                 cron["skipped"] += 1
                 return "skipped"

@@ -194,7 +194,7 @@ def test_a_map_has_five_attempts_unless_they_are_set(broker, declared, of_queue,
         ("steps", False),
         ("snooze", False),
         ("snooze after a failure", False),
-        ("overlap=queue", False),
+        ("overlap=queue", True),
         ("overlap=allow", False),
     ],
 )
@@ -228,8 +228,21 @@ def test_a_scheduled_run_in_its_default_backoff_yields_to_the_next_run(broker, k
         assert "next run" in broker.client.explain(first.id).why
 
 
+def test_a_schedule_that_queues_its_runs_skips_none_if_each_fails(broker):
+    call, _calls = declare()
+    call.app.cron("*/5 * * * *", name="report", overlap="queue")(call)
+    broker.run(call.app)
+    broker.advance(7 * 60)
+    (first,) = broker.client.list(type="call").tasks
+    broker.advance(5 * 60)
+    assert broker.client.get(first.id).state == "scheduled"  # The second run can still wait for it.
+    broker.advance(20 * 60)
+    schedule = broker.client.get_cron("report")
+    assert (schedule.runs, schedule.skipped, broker.client.get(first.id).state) == (6, 0, "dead")
+
+
 def test_a_schedule_that_skips_has_five_attempts_with_its_own_backoff(broker):
-    for overlap, attempts in [("skip", 5), ("allow", 20)]:
+    for overlap, attempts in [("skip", 5), ("queue", 5), ("allow", 20)]:
         broker.client.set_cron(overlap, "@daily", "call", b"{}", overlap=overlap, retry=FAST)
         assert broker.client.get(broker.client.run_cron(overlap)).attempts_max == attempts
 

@@ -13,8 +13,8 @@ Invariants:
   to search, and the leader supplies the result with CRON_MOVE.
 - The pause, the next run time and the last run belong to the schedule, so they survive a new definition.
 - A retired schedule (``pools.py``) does not run. Declaring, setting or resuming it ends that, like the end of a pause.
-- With the overlap "skip", the default retry policy never makes a schedule skip runs for hours. A run that is only
-  waiting for such a retry becomes dead, and the next run takes over.
+- A run that is only waiting for a retry of the default policy becomes dead instead of making its schedule skip a run,
+  because those retries last for hours.
 - A run that must wait for earlier runs depends on them. That includes their retries, because a task that will be
   retried has not finished. There can be several earlier runs, because a manual run starts regardless of the others.
 
@@ -418,18 +418,20 @@ def tick(ctx: ApplyContext, command: CronTick) -> str | TqError:
     if isinstance(existing, str | TqError):  # The command is outdated (STALE) or invalid.
         return existing
     schedule = attrs.evolve(existing, next_ms=command.next)
-    earlier_runs = [] if existing.plan.overlap == "allow" else _unfinished_runs(ctx.txn, existing.last_ids)
-    if existing.plan.overlap == "skip" and all(_yields_to_next_run(ctx.txn, id) for id in earlier_runs):
-        for id in earlier_runs:
+    overlap = existing.plan.overlap
+    earlier_runs = [] if overlap == "allow" else _unfinished_runs(ctx.txn, existing.last_ids)
+    queued = [id for id in earlier_runs if _is_waiting_for_earlier_run(ctx.txn, id)]
+    blocking = [id for id in earlier_runs if id not in queued]
+    would_skip = overlap == "skip" or (overlap == "queue" and queued)
+    if would_skip and blocking and all(_yields_to_next_run(ctx.txn, id) for id in blocking):
+        for id in blocking:
             to_final(ctx, must_load(ctx, id), t.Event.NEXT_RUN, State.DEAD, Reason.ATTEMPTS)
-        earlier_runs = _unfinished_runs(ctx.txn, earlier_runs)
+        earlier_runs, queued = _unfinished_runs(ctx.txn, earlier_runs), []  # The queued run is about to start.
     if earlier_runs:
-        if existing.plan.overlap == "skip" or any(
-            _is_waiting_for_earlier_run(ctx.txn, id) for id in earlier_runs
-        ):  # At most one run waits for earlier runs.
+        if overlap == "skip" or queued:  # At most one run waits for earlier runs.
             save(ctx, existing, attrs.evolve(schedule, skipped=schedule.skipped + 1))
             return SKIPPED
-        if existing.plan.overlap == "cancel":
+        if overlap == "cancel":
             unfinished = [id for id in earlier_runs if _read_state(ctx.txn, id) not in FINAL_STATES]
             cancel(ctx, Cancel(unfinished, limits.CANCEL_GRACE_MS_DEFAULT))
             earlier_runs = _unfinished_runs(ctx.txn, existing.last_ids)
