@@ -10,7 +10,6 @@ Only plain data is copied. An argument that contains anything else, such as a cl
 from __future__ import annotations
 
 import copy
-import dis
 import enum
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -27,6 +26,7 @@ from tq.app.durable.step_streams import Streams
 from tq.app.serialization.pydantic_models import is_model
 from tq.app.serialization.roundtrip import field_names
 from tq.runtime.code_hash import hash_code
+from tq.runtime.lazy_attributes import may_fill_cache
 from tq.worker.durable.call_sites import CallSite
 from tq.worker.durable.unreadable import pause_at_changed_value
 
@@ -204,11 +204,7 @@ def _is_cache(cls: type, name: str, item: Any) -> bool:
         return True
     members = [member for base in cls.__mro__ for member in vars(base).values()]
     codes = [_code_of(member.fget if isinstance(member, property) else member) for member in members]
-    return any(
-        len({each.opname for each in dis.get_instructions(code) if each.argval == name}) > 1
-        for code in codes
-        if code is not None and name in code.co_names
-    )
+    return any(may_fill_cache(code, name) for code in codes if code is not None)
 
 
 def _read_attributes(value: Any) -> dict[str, Any]:

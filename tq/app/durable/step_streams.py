@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from inspect import GEN_CREATED, getgeneratorstate
@@ -12,7 +11,7 @@ from typing import Any, Final
 
 from tq.verdicts import Fatal
 
-_CSV_READERS: Final = (csv.DictReader, type(csv.reader([])))
+_CSV_MODULES: Final = ("csv", "_csv")
 
 
 class Streams:
@@ -26,7 +25,7 @@ class Streams:
         self._iterators: list[tuple[Any, int | None]] = []
         for value in values:
             cls = type(value)  # `isinstance` would evaluate a lazy proxy.
-            if cls in _CSV_READERS or (cls.__module__ == "builtins" and issubclass(cls, Iterator)):
+            if cls.__module__ in ("builtins", *_CSV_MODULES) and issubclass(cls, Iterator):
                 self._iterators.append((value, _position(value)))
             elif all(hasattr(cls, name) for name in ("readable", "seekable", "seek", "tell")):
                 with suppress(OSError, ValueError):  # It is closed, or the caller is iterating over its lines.
@@ -49,6 +48,6 @@ def _position(iterator: Any) -> int | None:
     """Return a number that changes when the iterator is read, or None if it does not show that."""
     if type(iterator) is GeneratorType:
         return 0 if getgeneratorstate(iterator) == GEN_CREATED else None
-    if type(iterator) in _CSV_READERS:
+    if type(iterator).__module__ in _CSV_MODULES:
         return int(iterator.line_num)
     return None if (remaining := length_hint(iterator, -1)) < 0 else remaining

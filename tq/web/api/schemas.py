@@ -224,8 +224,9 @@ class Array:
         Call this before validating the items, because validating a huge list would block other requests.
         """
         if not self.min_items <= count <= self.max_items:
+            subject = field or "the request body"
             raise InvalidRequest(
-                f"{field} has {count:,} items, but must have {self.min_items} to {self.max_items:,}",
+                f"{subject} has {count:,} items, but must have {self.min_items} to {self.max_items:,}",
                 detail={"field": field},
             )
 
@@ -463,7 +464,8 @@ def check_names(
     for name in values:
         if name not in validators:
             hint = f"Valid parameters: {', '.join(validators)}" if validators else "No parameters are accepted here"
-            raise InvalidRequest(f"unknown parameter {prefix}{name}. {hint}", detail={"field": f"{prefix}{name}"})
+            field = prefix + name[: limits.NAME_CHARS_MAX]
+            raise InvalidRequest(f"unknown parameter {field}. {hint}", detail={"field": field})
     for name in required:
         if name not in values:
             raise InvalidRequest(

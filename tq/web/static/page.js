@@ -1,6 +1,7 @@
-// Keeps a page up to date by fetching it again and updating the elements that have a data-live attribute.
-// A table keeps its rows while it is under the pointer, has the keyboard focus or has selected tasks.
-// Selected text, input and open details survive a refresh.
+// Keeps a page up to date by fetching it again and updating all of its content, except elements with data-static.
+// Rows (data-key) stay in place while they are under the pointer, have the keyboard focus or are selected.
+// Selected text, edited forms and open details survive a refresh. data-part names a section, so that it keeps such state
+// when its neighbours come and go.
 "use strict";
 
 const EVERY_MS = Number(document.body.dataset.refreshMs ?? 2000);
@@ -9,35 +10,60 @@ const BACKOFF_MS_MAX = 30000;
 // A page inside an application occupies one of its workers, so there a slow response counts as a failure.
 const SLOW_MS = document.querySelector(".account") ? 1400 : Infinity;
 const IS_LIVE = "refreshes" in document.body.dataset;
+const NOTICE_MS = 10000;  // How long a success notice stays, because it describes a state that may pass.
+const DRAFT_KEY = "tq-draft";
 const STREAM_CHARS_MAX = 65536;
 let lastRefreshAt = Date.now();
 let pauseMs = EVERY_MS;
 
 const escapeOverrides = (text) => text.replace(/[\u202a-\u202e\u2066-\u2069]/g, (mark) => `\\u${mark.charCodeAt(0).toString(16)}`);
-const keyOf = (node) => node.nodeType === 1 ? node.dataset.key : undefined;
+const keyOf = (node) => node.nodeType === 1 ? node.dataset.key ?? node.dataset.part : undefined;
+const actionOf = (node) => node.getAttribute?.("action");
+const isSameKind = (a, b) => a.nodeName === b.nodeName && actionOf(a) === actionOf(b);
 
-function isSameKind(a, b) {
-  return a && b && a.nodeType === b.nodeType && a.nodeName === b.nodeName && keyOf(a) === keyOf(b);
-}
-
-/** Updates `old` in place to match `fresh`. With `isHeld`, rows keep their order. */
-function morph(old, fresh, isHeld) {
-  if (old.isEqualNode(fresh) || old.name === "once") return;  // The form token must stay the same, so that a second click is recognized.
-  if (old.nodeType !== 1) { old.nodeValue = fresh.nodeValue; return; }
+/** Updates `old` in place to match `fresh`. */
+function morph(old, fresh) {
+  if (old.isEqualNode(fresh)) return;
+  if (old.nodeType !== 1) {
+    if (!hasSelectedText(old)) old.nodeValue = fresh.nodeValue;
+    return;
+  }
+  // A form's token must stay the same, so that a second click is recognized.
+  if (old.matches("[data-static], [type=hidden][autocomplete=off]") || old.matches("form") && isEdited(old)) return;
+  if ("expand" in fresh.dataset && !("expand" in old.dataset)) old.open = true;
   for (const {name} of [...old.attributes]) if (!fresh.hasAttribute(name) && name !== "open") old.removeAttribute(name);
   for (const {name, value} of fresh.attributes) if (old.getAttribute(name) !== value && name !== "open") old.setAttribute(name, value);
-  if (isHeld && [...fresh.children].some((child) => keyOf(child))) return updateRowsInPlace(old, fresh);
-  const keyed = new Map([...old.childNodes].filter(keyOf).map((child) => [keyOf(child), child]));
-  let at = old.firstChild;
-  for (const child of [...fresh.childNodes]) {
-    const same = keyOf(child) ? keyed.get(keyOf(child)) : isSameKind(at, child) ? at : null;
-    if (same) {
-      if (same === at) at = at.nextSibling; else old.insertBefore(same, at);
-      morph(same, child, isHeld);
-    } else old.insertBefore(child, at);
-  }
-  while (at) { const next = at.nextSibling; at.remove(); at = next; }
+  if (old.querySelector(":scope > [data-key]") && isHeld(old.closest("table") ?? old)) return updateRowsInPlace(old, fresh);
+  if (keyOf(old) && hasSelectedTasks(old) && !taskCheckboxes(fresh).length) return;  // No task matches any more.
+  morphChildren(old, fresh);
 }
+
+function morphChildren(old, fresh) {
+  const keys = new Set([...fresh.childNodes].map(keyOf));
+  for (const child of [...old.children]) if (keyOf(child) && !keys.has(keyOf(child))) child.remove();
+  const keyed = new Map([...old.children].filter(keyOf).map((child) => [keyOf(child), child]));
+  let at = old.firstChild;
+  const dropUntil = (isWanted) => { while (at && !isWanted(at)) { const next = at.nextSibling; at.remove(); at = next; } };
+  for (const child of [...fresh.childNodes]) {
+    const same = keyOf(child) ? keyed.get(keyOf(child)) : findCounterpart(at, child);
+    keyed.delete(keyOf(child));
+    if (same?.nodeName !== child.nodeName) { old.insertBefore(child, at); continue; }
+    dropUntil((node) => node === same || keyOf(node));
+    if (same === at) at = at.nextSibling; else old.insertBefore(same, at);
+    morph(same, child);
+  }
+  dropUntil(() => false);
+}
+
+/** Returns the first node from `at` on that can become the unnamed node `fresh`, before the next named one. */
+function findCounterpart(at, fresh) {
+  for (let node = at; node && !keyOf(node); node = node.nextSibling) {
+    if (isSameKind(node, fresh)) return node;
+    if (fresh.nodeType !== 1) break;
+  }
+}
+
+const isHeld = (rows) => isPointedAt(rows) || hasSelectedTasks(rows) || hasSelectedText(rows);
 
 /** Returns whether the pointer or the keyboard focus is inside an element. */
 function isPointedAt(part) {
@@ -48,16 +74,34 @@ function isPointedAt(part) {
 /** Updates the existing rows without moving, adding or removing any. */
 function updateRowsInPlace(old, fresh) {
   const rows = new Map([...fresh.children].map((child) => [keyOf(child), child]));
+  const others = [...fresh.children].filter((child) => !keyOf(child));
   for (const row of old.children) {
-    const now = rows.get(keyOf(row));
-    if (now) morph(row, now.cloneNode(true), true);
+    const now = keyOf(row) ? rows.get(keyOf(row)) : others.shift();
+    if (now?.nodeName === row.nodeName) morph(row, now.cloneNode(true));
   }
 }
 
-/** Returns whether the user is selecting text or typing inside an element. */
-function isBusy(part) {
+function hasSelectedText(node) {
   const selection = getSelection();
-  return (!selection.isCollapsed && selection.containsNode(part, true)) || part.contains(document.activeElement) && isTextField(document.activeElement);
+  return !selection.isCollapsed && selection.containsNode(node, true);
+}
+
+const textFields = (form) => [...form.elements].filter((field) => isTextField(field) && !["hidden", "password"].includes(field.type));
+const isChanged = (field) => field.matches("select") ? field.selectedIndex !== Math.max(0, [...field.options].findIndex((option) => option.defaultSelected)) : field.value !== field.defaultValue;
+const isEdited = (form) => textFields(form).some((field) => field === document.activeElement || isChanged(field));
+
+/** Puts back what the user has typed into a form that the server has rejected. */
+function restoreDraft() {
+  let draft;
+  try {
+    draft = JSON.parse(sessionStorage.getItem(DRAFT_KEY));
+    sessionStorage.removeItem(DRAFT_KEY);
+  } catch (error) { return; }  // The browser blocks storage.
+  const form = draft && document.querySelector(".said.bad") && [...document.forms].find((each) => actionOf(each) === draft.action);
+  if (!form) return;
+  for (const field of textFields(form)) if (field.name in draft.values) field.value = draft.values[field.name];
+  const details = form.closest("details");
+  if (details) details.open = true;
 }
 
 const isTextField = (element) => element.matches("input:not([type=checkbox]),textarea,select");
@@ -90,8 +134,13 @@ function localize(root) {
   for (const part of root.querySelectorAll("[data-clock]"))
     part.textContent = new Date(part.dataset.clock * 1000).toLocaleTimeString([], {hour: "2-digit", minute: "2-digit", hourCycle: "h23"});
   const moment = new Intl.DateTimeFormat([], {dateStyle: "medium", timeStyle: "short", hourCycle: "h23"});
-  for (const part of root.querySelectorAll("[data-moment]"))
-    if (Date.parse(part.dateTime)) part.textContent = moment.format(new Date(part.dateTime));
+  const zone = new Intl.DateTimeFormat([], {timeZoneName: "short"});
+  for (const part of root.querySelectorAll("[data-moment]")) {
+    const date = new Date(part.dateTime);
+    if (isNaN(date)) continue;
+    part.textContent = moment.format(date);
+    if (part.closest("[data-zoned]")) part.textContent += ` ${zone.formatToParts(date).find(({type}) => type === "timeZoneName").value}`;
+  }
   for (const part of root.querySelectorAll("time[datetime]")) part.title = new Date(part.dateTime).toLocaleString();
 }
 
@@ -118,7 +167,7 @@ function reveal(element, boxSelector) {
 }
 
 async function refresh() {
-  if (!IS_LIVE || document.hidden || !document.querySelector("[data-live]")) return;
+  if (!IS_LIVE || document.hidden) return;
   // Each failure doubles the pause, so that open tabs cannot occupy a server whose broker does not respond.
   pauseMs = Math.max(EVERY_MS, Math.min(2 * pauseMs, BACKOFF_MS_MAX));
   const startedAt = Date.now();
@@ -135,19 +184,11 @@ async function refresh() {
     if (!response.ok && hasSelectedTasks(document)) return;  // An error page would discard the selection.
     localize(page);
     addCopyButtons(page);
-    for (const part of document.querySelectorAll("[data-live]")) {
-      const fresh = page.querySelector(`[data-live="${part.dataset.live}"]`);
-      if (!fresh || isBusy(part)) continue;
-      if (!hasSelectedTasks(part)) morph(part, document.importNode(fresh, true), isPointedAt(part));
-      else if (fresh.querySelector("tbody")) updateRowsInPlace(part.querySelector("tbody"), fresh.querySelector("tbody"));
-    }
-    const shape = (root) => [...root.querySelectorAll("main [data-live]")].map((part) => part.dataset.live).join();
-    if (shape(document) !== shape(page) && !isBusy(document.body)) {
-      const flash = document.querySelector("main > .said");
-      const stream = document.getElementById("stream");
-      document.querySelector("main").replaceWith(document.importNode(page.querySelector("main"), true));
-      if (stream) document.getElementById("stream")?.replaceWith(stream);
-      if (flash) document.querySelector("main").prepend(flash);
+    const notice = document.querySelector("main > .said");
+    if (notice && (notice.matches(".bad") || performance.now() < NOTICE_MS)) page.querySelector("main").prepend(notice.cloneNode(true));
+    for (const selector of ["main", ".seen"]) {
+      const old = document.querySelector(selector), fresh = page.querySelector(selector);
+      if (old && fresh) morph(old, document.importNode(fresh, true));
     }
     showSelection();
     filterLogs();
@@ -172,6 +213,7 @@ document.documentElement.classList.add("has-script");
 localize(document);
 showSelection();
 addCopyButtons(document);
+restoreDraft();
 for (const link of document.querySelectorAll("nav [aria-current]")) reveal(link, "nav");
 reveal(document.querySelector(".node.cause"), ".graph");
 (async () => {
@@ -186,6 +228,10 @@ document.addEventListener("visibilitychange", refresh);
 document.addEventListener("submit", (event) => {
   const question = event.submitter?.dataset.confirm ?? event.target.dataset.confirm;
   if (question && !confirm(question)) event.preventDefault();
+  const edited = textFields(event.target).filter(isChanged).map(({name, value}) => [name, value]);
+  try {
+    sessionStorage.setItem(DRAFT_KEY, JSON.stringify({action: actionOf(event.target), values: Object.fromEntries(edited)}));
+  } catch (error) { /* The browser's Back button still has a draft that is too large to store. */ }
   // The offset is that of the entered date, which can be on the other side of a change of the clocks.
   const {due, utc_offset: offset} = event.target.elements;
   if (offset && due?.value) offset.value = -new Date(due.value).getTimezoneOffset();

@@ -8,9 +8,12 @@ from starlette.responses import Response
 
 from tq.auth import api_keys
 from tq.auth.permissions import ROLE_CHOICES, from_roles, names_of
+from tq.errors import Conflict, InvalidRequest
 from tq.system import RealRandom
 from tq.web.api.http import read_form
 from tq.web.api.routes import OPERATIONS_BY_NAME
+from tq.web.ui.health_summary import capitalize_first
+from tq.web.ui.parameters import ROWS_SHOWN, get_int_parameter
 from tq.web.ui.site import PageRequest
 
 LIST_KEYS_TIMEOUT_S: Final = 5
@@ -41,10 +44,16 @@ async def create_key(page: PageRequest) -> Response:
     """
     form = await read_form(page.request)
     key = form.pop("key", [None])[0]
-    new_key = await page.context.client.create_key(**OPERATIONS_BY_NAME["create_key"].parse_form(form), key=key)
+    try:
+        new_key = await page.context.client.create_key(**OPERATIONS_BY_NAME["create_key"].parse_form(form), key=key)
+    except (Conflict, InvalidRequest) as error:
+        return page.site.redirect_with_error("/keys", capitalize_first(error.message))
     return await show_keys(page, new_key)
 
 
 async def show_audit_log(page: PageRequest) -> Response:
-    changes = await page.context.client.audit()
-    return page.render("audit.html", changes=changes)
+    skip = get_int_parameter(page.request, "skip")
+    end = skip + ROWS_SHOWN
+    changes = await page.context.client.audit(limit=end + 1)
+    # An older page would shift with every new entry, and each refresh would read all newer ones.
+    return page.render("audit.html", changes=changes[skip:end], next=len(changes) > end and end, is_live=not skip)

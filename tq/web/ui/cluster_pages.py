@@ -16,7 +16,7 @@ from tq.observability.diagnostics import check_queue, choose_remedies, group_by_
 from tq.observability.node_diagnostics import Problem, format_headline, is_embedded_queue, list_newcomers
 from tq.web.api import crons, queues
 from tq.web.overview import LEADER_TIMEOUT_S, Overview, fetch_or_none, fetch_overview, gather
-from tq.web.ui import activity
+from tq.web.ui import activity, queue_form
 from tq.web.ui.actions import DRAIN_EFFECT
 from tq.web.ui.health_summary import (
     OUTAGES,
@@ -119,6 +119,8 @@ async def show_queue(page: PageRequest) -> Response:
         workers=workers,
         activity=activity.build_activity(request.query_params, history and _filter_marks(history, status, name)),
         defaults=_get_queue_defaults(status),
+        limit_fields=queue_form.LIMIT_FIELDS,
+        duration_fields=queue_form.DURATION_FIELDS,
         problems=sorted(check_queue(queue, own_workers, remedies), key=rank_problem),
         run_times=() if history is None else history.run_times,
     )

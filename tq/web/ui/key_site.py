@@ -41,6 +41,9 @@ class KeySite(Site):
             Route("/logout", self._sign_out, methods=["POST"]),
         ]
 
+    def has_login(self, request: Request) -> bool:
+        return self._api.logins.find_login(request.cookies) is not None
+
     async def _show_static(self, request: Request) -> Response:
         return self.serve_static(request.path_params["name"])
 
@@ -100,7 +103,7 @@ class KeySite(Site):
         except TqError as error:
             login_error = capitalize_first(error.message)
         status = 401 if login_error else 200
-        return self.render(request, None, "login.html", status, login_error=login_error, next=next_)
+        return self.render(request, None, "login.html", status, is_live=False, login_error=login_error, next=next_)
 
     async def _sign_out(self, request: Request) -> Response:
         try:

@@ -32,7 +32,7 @@ async def show_limits(page: PageRequest) -> Response:
 
 async def show_limit(page: PageRequest) -> Response:
     """Render a limit's page, with its most blocked keys, or with the key in the ``key`` parameter."""
-    key = page.request.query_params.get("key") or None
+    key = page.request.query_params.get("key", "").strip() or None
     (limit,) = await page.context.client.limits(get_path_name(page.request), key=key)
     return page.render("limit.html", limit=limit, key=key)
 

@@ -44,6 +44,15 @@ def convert_age_to_timestamp(page: PageRequest, within: str) -> str:
     return str(page.site.now_s() - age_s)
 
 
+def read_filters(request: Request) -> dict[str, str]:
+    """Return the last value of each query parameter that is not empty."""
+    return {name: value for name, text in request.query_params.multi_items() if (value := _trim(name, text))}
+
+
+def _trim(name: str, text: str) -> str:
+    return text if name == "payload" else text.strip()  # A space can matter in a search of the arguments.
+
+
 def expand_repeated_parameters(request: Request, parameters: Mapping[str, str]) -> dict[str, list[str]]:
     """Convert ``parameters``, which has one value per name, to a list of values per name.
 
@@ -51,6 +60,6 @@ def expand_repeated_parameters(request: Request, parameters: Mapping[str, str]) 
     parameter that the caller added, and that is not in the query, keeps its single value.
     """
     return {
-        name: [text for text in request.query_params.getlist(name) if text] or [value]
+        name: [trimmed for text in request.query_params.getlist(name) if (trimmed := _trim(name, text))] or [value]
         for name, value in parameters.items()
     }

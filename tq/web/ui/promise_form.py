@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from datetime import date, datetime, time
 from typing import Any, Final, Literal
 
 import attrs
@@ -18,8 +19,9 @@ from tq.model.enums import PROMISE_SCHEMA_HEADER
 from tq.web.api.responses import loads
 
 Schema = Mapping[str, Any]
-FieldKind = Literal["yes_no", "choice", "integer", "number", "text", "date", "json"]
+FieldKind = Literal["yes_no", "choice", "integer", "number", "text", "date", "date_time", "time", "json"]
 FIELDS_MAX: Final = 50
+SCHEMA_CHARS_MAX: Final = 200
 UNANSWERED: Final = "unanswered"
 """The ``reason`` of a promise that has not been completed."""
 RESULT_FIELD: Final = "answer"
@@ -41,30 +43,65 @@ class Field:
     choices: Sequence[str] = ()
     is_optional: bool = False
     is_nullable: bool = False
+    schema: Schema = attrs.field(factory=dict, eq=False)
 
     def parse(self, text: str) -> Any:
         """Convert the submitted text to a JSON value. Raises InvalidRequest if it does not match the field's kind."""
-        if self.kind in ("text", "date"):
+        if self.kind == "text":
             return text
         try:
+            if self.kind in _MOMENT_TYPES:
+                return _MOMENT_TYPES[self.kind].fromisoformat(text.strip()).isoformat()
             value = loads(text)
         except ValueError, RecursionError:
             raise InvalidRequest.of(self.label or "the result", text, _CONSTRAINTS[self.kind]) from None
         if self.choices:  # The choices are stored as JSON text, which the form submits unchanged.
             is_valid = text in self.choices
         else:
-            is_valid = self.kind == "json" or type(value) in _PYTHON_TYPES[self.kind]
+            is_valid = _has_shape(value, self.schema)
         if not is_valid:
-            raise InvalidRequest.of(self.label or "the result", text, _CONSTRAINTS[self.kind])
+            constraint = f"must match the schema {json.dumps(self.schema)[:SCHEMA_CHARS_MAX]}"
+            constraint = constraint if self.kind == "json" else _CONSTRAINTS[self.kind]
+            raise InvalidRequest.of(self.label or "the result", text, constraint)
         return value
 
 
-_PYTHON_TYPES: Final[dict[str, tuple[type, ...]]] = {"yes_no": (bool,), "integer": (int,), "number": (int, float)}
+def _has_shape(value: Any, schema: Any) -> bool:
+    """Return whether a value has the types and required properties of a schema. Other keywords are not checked."""
+    if not isinstance(schema, dict):
+        return True
+    if isinstance(options := schema.get("anyOf"), list) and not any(_has_shape(value, each) for each in options):
+        return False
+    if type(value) not in _PYTHON_TYPES.get(str(schema.get("type")), (type(value),)):
+        return False
+    if isinstance(value, list):
+        return all(_has_shape(item, schema.get("items")) for item in value)
+    if isinstance(value, dict) and isinstance(properties := schema.get("properties"), dict):
+        required = names if isinstance(names := schema.get("required"), list) else []
+        return all(str(name) in value for name in required) and all(
+            _has_shape(item, properties.get(name)) for name, item in value.items()
+        )
+    return True
+
+
+_PYTHON_TYPES: Final[dict[str, tuple[type, ...]]] = {
+    "boolean": (bool,),
+    "integer": (int,),
+    "number": (int, float),
+    "string": (str,),
+    "array": (list,),
+    "object": (dict,),
+    "null": (type(None),),
+}
+_MOMENT_TYPES: Final[dict[str, type[date | time]]] = {"date": date, "date_time": datetime, "time": time}
 _CONSTRAINTS: Final = {
     "yes_no": "must be true or false",
     "choice": "must be one of the listed options",
     "integer": "must be an integer",
     "number": "must be a number",
+    "date": "must be a date, such as 2030-01-31",
+    "date_time": "must be a date and time, such as 2030-01-31T09:00+01:00",
+    "time": "must be a time, such as 09:00",
     "json": "must be valid JSON",
 }
 
@@ -138,9 +175,8 @@ def _build_field(name: str, label: str, schema: Any, *, is_required: bool) -> Fi
         if encoded_choices
         else _KINDS_BY_SCHEMA.get((str(schema.get("type")), str(schema.get("format", ""))), "json")
     )
-    return Field(
-        name, label, kind, encoded_choices, is_optional=not is_required or is_nullable, is_nullable=is_nullable
-    )
+    is_optional = not is_required or is_nullable
+    return Field(name, label, kind, encoded_choices, is_optional=is_optional, is_nullable=is_nullable, schema=schema)
 
 
 _KINDS_BY_SCHEMA: Final[dict[tuple[str, str], FieldKind]] = {
@@ -149,8 +185,8 @@ _KINDS_BY_SCHEMA: Final[dict[tuple[str, str], FieldKind]] = {
     ("number", ""): "number",
     ("string", ""): "text",
     ("string", "date"): "date",
-    ("string", "date-time"): "text",
-    ("string", "time"): "text",
+    ("string", "date-time"): "date_time",
+    ("string", "time"): "time",
 }
 
 

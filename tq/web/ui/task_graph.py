@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from os.path import commonprefix
 from typing import Any, Final, TypeVar
 
 import attrs
@@ -178,7 +177,7 @@ class TaskGraph:
             page = await self._client.list(id_prefix=prefix, limit=TASKS_MAX, arguments=True)
             arguments.update({task.id: task.arguments for task in page.tasks})
 
-        await gather(*[partial(read_prefix, prefix) for prefix in map(commonprefix, batches.values())])
+        await gather(*[partial(read_prefix, prefix) for prefix in map(_common_prefix, batches.values())])
         await gather(*[partial(read_prefix, id) for ids in batches.values() for id in ids if id not in arguments])
         return arguments
 
@@ -191,3 +190,8 @@ def _with_own_run(task: TaskInfo) -> TaskInfo:
     """Show the run in which a task returned a workflow, instead of the later one that only passes on its result."""
     run = _find_return(task)
     return attrs.evolve(task, state="completed", started_at=run.started_at, ended_at=run.ended_at) if run else task
+
+
+def _common_prefix(ids: list[str]) -> str:
+    first, last = min(ids), max(ids)
+    return next((first[:index] for index, digit in enumerate(first) if digit != last[index]), first)

@@ -92,7 +92,7 @@ def task(visit: Visit) -> None:
     visit.press("Update", fails=True)  # The form needs either of its fields.
     assert visit.list_states() == ["scheduled"]
     for label, state in ("Run now", "pending"), ("Cancel", "cancelled"), ("Retry", "pending"), ("Cancel", "cancelled"):
-        visit.press(label)
+        visit.press(label, asks=label == "Cancel")
         assert visit.list_states() == [state]
     visit.press("Delete this task", asks=True)
     assert visit.list_states() == []
@@ -124,7 +124,7 @@ def task_group(visit: Visit) -> None:
     visit.client.submit_groups([TaskSpec("t", b"", visit.name, id=member)], [GroupSpec(id, [member], "parts")])
     visit.open(f"/groups/{id}")
     for label in ("Cancel group", "Retry incomplete members", "Cancel group"):
-        visit.press(label)
+        visit.press(label, asks=label == "Cancel group")
         visit.page.locator(".node.cancelled" if label == "Cancel group" else ".node.pending").wait_for()
     visit.press("Delete this group", asks=True)
     eventually("the member is deleted", lambda: not visit.list_states(), visit.web.process)
@@ -162,7 +162,7 @@ def durable_task(visit: Visit) -> None:
     visit.open(f"/tasks/{id}")
     visit.press("Send signal")
     assert visit.list_states() == ["pending"]
-    visit.press("Cancel")
+    visit.press("Cancel", asks=True)
     visit.press("Run again from here")
     assert sorted(visit.list_states()) == ["cancelled", "pending"]
 

@@ -56,7 +56,7 @@ def test_group_page_shows_dependencies(web: WebServer, client: Client, queue: st
 def test_large_group_is_counted_by_type(web: WebServer, client: Client, queue: str) -> None:
     group, _ids = submit(client, queue, 300)
     page = web.request("GET", f"//groups/{group}").body.decode()
-    assert "<svg data-live" not in page
+    assert "<svg data-part" not in page
     assert "Members by type" in page
     assert "<dd>300</dd>" in page
     assert f"/groups/{group}?cursor=" in page

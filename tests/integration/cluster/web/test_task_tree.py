@@ -36,7 +36,7 @@ def linked_ids(html):
 
 
 def read_tree(web, id):
-    return read_page(web, f"/tasks/{id}").partition('data-live="tree"')[2].partition("</section>")[0]
+    return read_page(web, f"/tasks/{id}").partition('data-part="tree"')[2].partition("</section>")[0]
 
 
 def test_document_is_followed_from_its_tag_to_each_failure(web, client):

@@ -139,6 +139,7 @@ def test_pages_work_without_javascript(browser: Any, web: WebServer, queue: str)
     page.goto(f"/tasks/{id}")
     assert "plain" in page.inner_text("main")
     page.get_by_role("button", name="Cancel").click()
+    page.get_by_role("button", name="Confirm").click()
     assert "cancelled" in page.inner_text("main .why")
     page.goto(f"/tasks?queue={queue}")
     page.locator("tbody input").check()
@@ -268,7 +269,7 @@ def test_stored_values_appear_and_change_on_an_open_page(quiet_page: Page, quiet
         with Wire(web.brokers) as wire:
             wire.send(m.Checkpoint(1, UUID(session).bytes, [], [write]))
             assert wire.receive(1)[0].items == [0]
-        page.locator("[data-live=values]", has_text=stage).wait_for()
+        page.locator("[data-part=values]", has_text=stage).wait_for()
     assert page.locator("main img").count() == 0
     web.request("POST", f"/tasks/{id}/cancel", {"grace": 0})
 
@@ -419,7 +420,7 @@ def test_partial_results_are_streamed_on_request(page: Page, web: WebServer, sha
         expect(page.locator("#stream pre")).to_have_text(f"To {HOSTILE}", timeout=30_000)
         session = client.register_worker(["t"], queues=[queue])
         session.fail(*session.claim(wait=30), "once")
-        page.locator("[data-live=history]").wait_for()  # The page's main element has been replaced.
+        page.locator("[data-part=history]").wait_for()  # A section has appeared.
         client.publish([(queue, id, parts[2])])
         expect(page.locator("#stream pre")).to_have_text(f'To {HOSTILE}{{"n":1}}', timeout=30_000)
 
@@ -684,6 +685,7 @@ def test_scheduled_task_shows_its_due_date_and_can_be_run_now(page: Page, web: W
         page.goto(path)
         dates = page.locator("[data-moment]").evaluate_all("all => all.map(time => Date.parse(time.dateTime) / 1000)")
         assert pytest.approx(due_at, abs=1) in dates
+    page.once("dialog", lambda dialog: dialog.accept())
     page.get_by_role("button", name="Cancel").click()
     page.get_by_role("button", name="Retry").click()
     page.wait_for_selector(".why .state.pending")

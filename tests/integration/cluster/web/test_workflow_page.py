@@ -85,7 +85,7 @@ def test_tolerated_failure_is_not_the_cause(page: Page) -> None:
     tolerant = group([fetch.task("/tolerated")], failed="skip").then(merge)
     page.goto(f"/workflows/{run(group([tolerant, fetch.task('/fatal')]).then(merge))}")
     assert "/fatal" in page.inner_text(".first-cause")
-    assert "/tolerated" in page.inner_text("[data-live=failures]")
+    assert "/tolerated" in page.inner_text("[data-part=failures]")
 
 
 @pytest.mark.parametrize(("size", "node_count", "gaps"), [(199, 200, []), (200, 2, ["large"])])
@@ -143,7 +143,7 @@ def test_unrecorded_workflow_is_drawn_from_its_dependencies(page: Page) -> None:
 def test_log_is_filtered_and_downloaded(page: Page, section: str) -> None:
     page.goto(f"/tasks/{run(fetch.task('/missing'))}")
     page.get_by_text("Last log lines").click()
-    log = page.locator(f"[data-live={section}] .log-view")
+    log = page.locator(f"[data-part={section}] .log-view")
     assert "UTC" in log.inner_text()
     log.get_by_role("textbox").fill("GIVING")
     page.locator("h1").click()

@@ -39,6 +39,9 @@ DELIVERY = {
         ({"anyOf": [TEXT, {"type": "null"}]}, "", None),
         ({}, '{"a": [1]}', {"a": [1]}),
         ({"type": "object"}, "{}", {}),
+        ({"type": "array", "items": {"anyOf": [TEXT, {"type": "null"}]}}, '["a", null]', ["a", None]),
+        ({**TEXT, "format": "date-time"}, " 2027-02-01 10:00 ", "2027-02-01T10:00:00"),
+        ({**TEXT, "format": "time"}, "10:00", "10:00:00"),
     ],
 )
 def test_single_field_is_parsed(schema: Any, typed: str, answer: Any) -> None:
@@ -63,6 +66,12 @@ def test_object_has_a_field_for_each_property() -> None:
         ({"enum": ["s", "l"]}, '"m"', "options"),
         ({"type": "number"}, "NaN", "must be a number"),
         ({}, "{", "JSON"),
+        ({**TEXT, "format": "date-time"}, "1 Feb 2027 10:00", "date and time"),
+        ({**TEXT, "format": "date-time"}, "", "required"),
+        ({**TEXT, "format": "date"}, "2027-02-30", "date"),
+        ({"type": "array", "items": TEXT}, '"a"', "schema"),
+        ({"type": "array", "items": TEXT}, "[1]", "schema"),
+        ({"type": "array", "items": {"properties": {"id": TEXT}, "required": ["id"]}}, "[{}]", "schema"),
     ],
 )
 def test_invalid_input_is_rejected(schema: Any, typed: str, pattern: str) -> None:
@@ -90,4 +99,4 @@ def test_invalid_input_is_rejected(schema: Any, typed: str, pattern: str) -> Non
 def test_any_schema_header_yields_a_form(header: str | None) -> None:
     headers = {} if header is None else {PROMISE_SCHEMA_HEADER: header}
     fields = build_fields(get_result_schema(TaskInfo("1", "allowed", "q", "waiting", 150, headers=headers)))
-    assert json.dumps(parse_form(fields, {field.name: ["null"] for field in fields})) is not None
+    assert json.dumps(parse_form(fields, {field.name: ["{}"] for field in fields})) is not None
