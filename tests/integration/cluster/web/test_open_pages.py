@@ -1,9 +1,13 @@
 """Pages that stay open in a browser while the cluster, or another operator, changes what they show."""
 
+import re
+
 import pytest
 from playwright.sync_api import expect
 
 from tests.integration.cluster.http import start_web_server
+from tests.integration.cluster.processes import start_all
+from tests.integration.cluster.replication.leadership import wait_for_leader
 from tests.integration.cluster.web.browser import launch_browser
 from tq import Client
 
@@ -115,3 +119,18 @@ def test_job_without_a_queue_has_a_page(page, client, queue):
     client.submit(queue)
     job = client.cancel_where(type=queue)
     assert page.goto(f"/jobs/{job.operation}").status == 200
+
+
+def test_cluster_page_follows_a_failover_and_the_loss_of_quorum(browser, sandbox):
+    nodes = sandbox.brokers(3, {"cluster": {"profile": "fast"}, "limits": {"disk_free_min_bytes": 0}})
+    start_all(nodes)
+    leader = wait_for_leader(nodes)
+    survivor, other = [node for node in nodes if node is not leader]
+    page = browser.new_page(base_url=f"http://{start_web_server(sandbox, survivor).address}")
+    page.goto("/cluster")
+    expect(page.locator("h1")).to_contain_text("Healthy", timeout=WAIT_MS)
+    leader.kill()
+    expect(page.locator("h1")).to_contain_text("Degraded", timeout=WAIT_MS)
+    other.kill()
+    expect(page.locator("h1")).to_contain_text(re.compile("unavailable", re.IGNORECASE), timeout=WAIT_MS)
+    page.close()
