@@ -15,7 +15,7 @@ from tq import config, limits
 from tq.auth.api_keys import ApiKey
 from tq.broker.broker import Broker
 from tq.broker.cluster.join import JOIN_INTERVAL_MS, JoinClient
-from tq.broker.cluster_member import Member, new_node
+from tq.broker.cluster_member import Member, bind_identity, new_node
 from tq.broker.core import periodic
 from tq.broker.offline import rebuild
 from tq.broker.replica.snapshot_install import finish_installation
@@ -237,6 +237,7 @@ class Host:
             part_bytes=self.part_bytes,
             ready_ms=self.ready_ms,
         )
+        bind_identity(node, self.identity)
         broker = Broker(
             self.config,
             self.store,
