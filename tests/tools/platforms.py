@@ -28,6 +28,7 @@ UNIX_ONLY = [
     "tq/devserver/*",
     "tq/net/embedded/*",
     "tq/system/disk.py",
+    "tq/worker/embedded/programs.py",
     "tq/worker/embedded/sigterm.py",
     "tq/worker/executors/child.py",
     "tq/worker/executors/forked_process.py",

@@ -84,7 +84,4 @@ def _stop(context: AttemptContext, message: str) -> NoReturn:
         # A try on a timer would repeat the effects that precede the wait, so the task waits for a deploy.
         pause_at(step_log, context.type, error, site=current_site(), is_bug=True)
         raise Stopped
-    context.wait_refusal = error
-    if step_log is not None:
-        step_log.sequencer.stop()
-    raise Stopped
+    context.stop_with(error)

@@ -35,7 +35,6 @@ IDENTITY: Final = "identity"  # Every broker's data directory has this file.
 READY: Final = "ready"  # A starting broker writes either this word or its error to standard output.
 
 IS_DRAINING: Final = 1  # The worker has started a graceful shutdown.
-IS_DEBUGGED: Final = 2  # A debugger may stop all of the worker's threads.
 
 SETTING_PREFIXES: Final = (
     "TQ_CLUSTER__DOWNGRADE_WINDOW_MS",

@@ -44,3 +44,10 @@ def is_logging_unrecorded() -> bool:
 def _get_task_id() -> bytes:
     id: bytes = CURRENT_CONTEXT.get().id_bytes
     return id
+
+
+def note_task_read(now_ms: Callable[[], int], *, is_unfinished: bool, id: str | None = None) -> None:
+    """Tell a draining worker that the calling task has read other tasks' states. ``id`` is set for a single task."""
+    context = CURRENT_CONTEXT.get(None)
+    if context is not None and context.draining and id != context.id:
+        context.note_task_read(now_ms(), is_unfinished=is_unfinished)

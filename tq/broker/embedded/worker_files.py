@@ -1,7 +1,7 @@
 """Applies what the embedded workers' files prove to their sessions.
 
-The tasks of an exited worker need not wait for a lease. A worker that a debugger has stopped keeps its tasks. Any other
-silent worker expires as usual, because a lock cannot tell a pause from a hang.
+The tasks of an exited worker need not wait for a lease. A silent worker that still holds its lock keeps its tasks,
+because it continues them after a pause. A lock cannot tell a pause from a hang, but the tasks' timeouts still apply.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 
 from tq.broker.leader.leases import LeaseTable
-from tq.util.queue_directory import IS_DEBUGGED, IS_DRAINING, WORKERS, QueueDirectory
+from tq.util.queue_directory import IS_DRAINING, WORKERS, QueueDirectory
 
 
 def check_worker_files(directory: QueueDirectory, leases: LeaseTable) -> None:
@@ -22,9 +22,8 @@ def check_worker_files(directory: QueueDirectory, leases: LeaseTable) -> None:
         path = f"{WORKERS}/{name}"
         sessions = [session for session, worker in leases.sessions.items() if worker.name == name]
         if (lock := directory.try_lock(path)) is None:
-            if os.stat(directory.path(path)).st_size & IS_DEBUGGED:
-                for session in sessions:
-                    leases.extend_if_silent(session)
+            for session in sessions:
+                leases.extend_if_silent(session)
             continue
         with lock:
             for session in sessions:

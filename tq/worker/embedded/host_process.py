@@ -12,6 +12,7 @@ from tq.runtime.trio_order import fifo_scheduling
 from tq.util.host_process import mark_as_host
 from tq.worker.context import CURRENT
 from tq.worker.embedded.host_logging import HostLogger, capture_task_lines, stop_capturing
+from tq.worker.embedded.programs import watch_programs
 from tq.worker.log import warn_missing_capability
 from tq.worker.logger import pinned_logger
 from tq.worker.process_state import forks
@@ -43,7 +44,7 @@ def _apply(changes: ExitStack) -> None:
     changes.enter_context(pinned_logger(HostLogger()))
     probe_capabilities(warn_missing_capability)
     forks.install_fork_hooks(is_host_fork=lambda: CURRENT.get(None) is None)
-    for change in (mark_as_host, fifo_scheduling, isolate_new_threads):
+    for change in (mark_as_host, fifo_scheduling, isolate_new_threads, watch_programs):
         changes.enter_context(change())
     capture_task_lines()
     changes.callback(stop_capturing)

@@ -9,8 +9,7 @@ from typing import Final
 
 from tq import portability
 from tq.errors import ConfigError
-from tq.util.queue_directory import IS_DEBUGGED, IS_DRAINING, WORKERS, FileLock, QueueDirectory
-from tq.worker.process_state.debugger import has_debugger
+from tq.util.queue_directory import IS_DRAINING, WORKERS, FileLock, QueueDirectory
 
 ATTEMPTS_MAX: Final = 100
 
@@ -26,30 +25,16 @@ class Presence:
         name = f"{WORKERS}/{worker_name}"
         self._directory, self._name = directory, name
         self.lock = _lock(directory, name)
-        self._is_draining = False
-        self.report()
 
     def mark_draining(self) -> None:
         """Record that a kill from now on is not the tasks' fault, even if it also kills the broker."""
-        self._is_draining = True
-        self.report()
-
-    def report(self) -> None:
-        """Update the file's flags. Call this regularly, because a debugger can attach later and stop all threads."""
         with suppress(OSError):  # The directory was deleted or is unwritable, which the broker reports.
-            # The loop repairs an outdated value that this call has written over that of a concurrent call.
-            for _ in range(ATTEMPTS_MAX):
-                flags = self._flags()
-                if self.lock.descriptor < 0 or os.stat(self._directory.path(self._name)).st_size == flags:
-                    return
+            if self.lock.descriptor >= 0:
                 descriptor = self._directory.open(self._name, os.O_WRONLY)  # Another thread can close the lock's.
                 try:
-                    os.ftruncate(descriptor, flags)
+                    os.ftruncate(descriptor, IS_DRAINING)
                 finally:
                     os.close(descriptor)
-
-    def _flags(self) -> int:
-        return IS_DRAINING * self._is_draining | IS_DEBUGGED * has_debugger()
 
 
 def _lock(directory: QueueDirectory, name: str) -> FileLock:
