@@ -52,7 +52,7 @@ class KeyLimit:
     used_ms: int = 0
     rate: str = ""
     stored_row: bytes = b""
-    is_strict: bool = attrs.field(default=False, kw_only=True)
+    is_strict: bool = attrs.field(default=False, init=False)
 
     def pack(self) -> bytes:
         """Encode the limit as it is stored: its counters and times, followed by the text of its rate."""
@@ -106,7 +106,9 @@ def read_limit(txn: ReadTxn, id: bytes, settings: QueueSettings = DEFAULT) -> Ke
     A key without a row is idle, and uses the concurrency or rate from its queue's ``settings``.
     """
     raw = txn.get(Table.KEYS, keys.key_limit(id))
-    is_strict = id[4] == _RATE_BYTE and are_rates_strict(txn)
     if raw is None:
-        return KeyLimit(id, settings, is_strict=is_strict)
-    return KeyLimit(id, settings, *_ROW.unpack_from(raw), raw[_ROW.size :].decode(), raw, is_strict=is_strict)  # type: ignore[call-arg]
+        limit = KeyLimit(id, settings)
+    else:
+        limit = KeyLimit(id, settings, *_ROW.unpack_from(raw), raw[_ROW.size :].decode(), raw)  # type: ignore[call-arg]
+    limit.is_strict = limit.is_rate and are_rates_strict(txn)
+    return limit
