@@ -28,10 +28,13 @@ class Filters(TypedDict, total=False):
         queue: The queue name.
         tag: A tag that the task must have.
         id_prefix: The first characters of the task ID, with or without dashes.
+        id_suffix: Its last characters, which the web UI shows in lists.
+        key: The task's unique, order or idempotency key.
         worker: The name or session ID of the worker that is running the task or ran it last. After a session has
             closed, its ID matches only completed tasks.
         error: The class of the task's last error, or its name, such as ``"ValueError"`` or
             ``"shop.errors.OutOfStock"``. The module is optional.
+        message: A case-insensitive string to find in the message of the error that the task has last raised.
         place: The location of the last error as ``Client.failures`` reports it, such as ``"shop/mail.py:send"``.
         payload: A case-insensitive string to find in the payload, such as an argument or part of one.
         created_since: Match tasks submitted at or after this time.
@@ -49,8 +52,11 @@ class Filters(TypedDict, total=False):
     queue: str | None
     tag: str | None
     id_prefix: str | None
+    id_suffix: str | None
+    key: str | None
     worker: str | None
     error: str | type[BaseException] | None
+    message: str | None
     place: str | None
     payload: str | None
     created_since: Moment | None
@@ -95,7 +101,7 @@ def encode_event_filters(filters: EventFilters) -> EventFilter | None:
     return None if event_filter == EventFilter() else event_filter
 
 
-_STRING_FILTERS = ("type", "queue", "tag", "id_prefix", "place", "payload", "unique_key")
+_STRING_FILTERS = ("type", "queue", "tag", "id_prefix", "id_suffix", "key", "message", "place", "payload", "unique_key")
 _TIME_FILTERS = {
     "created_since": "created_since_ms",
     "created_until": "created_before_ms",

@@ -83,6 +83,12 @@ Tag = Annotated[str | None, typer.Option("--tag", metavar="TAG", help="Match tas
 IdPrefix = Annotated[
     str | None, typer.Option("--id", metavar="PREFIX", help="Match tasks whose ID starts with this prefix.")
 ]
+IdSuffix = Annotated[
+    str | None, typer.Option("--id-suffix", metavar="SUFFIX", help="Match tasks whose ID ends with this suffix.")
+]
+Key = Annotated[
+    str | None, typer.Option("--key", metavar="KEY", help="Match tasks with this unique, order or idempotency key.")
+]
 Worker = Annotated[
     str | None,
     typer.Option(
@@ -94,6 +100,10 @@ Worker = Annotated[
 ]
 Error = Annotated[
     str | None, typer.Option("--error", metavar="CLASS", help="Match tasks whose last error has this exception class.")
+]
+Message = Annotated[
+    str | None,
+    typer.Option("--message", metavar="TEXT", help="Match tasks whose last error has this text in its message."),
 ]
 Place = Annotated[
     str | None,
@@ -177,8 +187,11 @@ class FilterOptions:
     queue: Queue = None
     tag: Tag = None
     id: IdPrefix = None
+    id_suffix: IdSuffix = None
+    key: Key = None
     worker: Worker = None
     error: Error = None
+    message: Message = None
     place: Place = None
     payload: Payload = None
     unique_key: UniqueKey = None
@@ -207,8 +220,11 @@ class FilterOptions:
             "queue": self.queue,
             "tag": self.tag,
             "id_prefix": None if self.id is None else strip_id(self.id),
+            "id_suffix": self.id_suffix,
+            "key": self.key,
             "worker": self.worker,
             "error": self.error,
+            "message": self.message,
             "place": self.place,
             "payload": self.payload,
             "unique_key": self.unique_key,

@@ -6,7 +6,7 @@ attempts), and the spec (tags, payload).
 
 A command uses the log format 1 array ``[state, queue, type, tag, ended_before_ms]`` when that is enough. Otherwise it
 appends ``states, id_prefix, worker, error, created_since_ms, created_before_ms, ended_since_ms``, then ``place``,
-``payload`` and ``unique_key`` if needed.
+``payload``, ``unique_key``, and ``key, message, id_suffix`` if needed.
 """
 
 from __future__ import annotations
@@ -22,11 +22,12 @@ from tq import limits
 from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.errors import InvalidRequest
 from tq.model.enums import KEY_HELD, KEY_STATUSES, STATE_GROUPS, State
-from tq.model.task_spec import parse
+from tq.model.task_spec import Spec, parse
 from tq.statemachine import format_version, replay_only
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.session_state import read_worker_name
 from tq.statemachine.commands import FORMAT_BY_FILTER_LENGTH
+from tq.statemachine.log_formats import SEARCH_FILTERS_FORMAT
 from tq.statemachine.queues.interning import find_name, find_number
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.key_holders import find_other_key_holder
@@ -35,7 +36,8 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-_STRING_FIELDS: Final = ("queue", "type", "tag", "id_prefix", "worker", "error", "place", "payload")
+_SEARCH_FIELDS: Final = ("payload", "key", "message")
+_STRING_FIELDS: Final = ("queue", "type", "tag", "id_prefix", "id_suffix", "worker", "error", "place", *_SEARCH_FIELDS)
 _TIME_FIELDS: Final = ("created_since_ms", "created_before_ms", "ended_since_ms", "ended_before_ms")
 _FIELDS: Final = ("state", *_STRING_FIELDS, *_TIME_FIELDS, "unique_key")
 
@@ -58,12 +60,15 @@ class Filter:
 
     Attributes:
         states: The accepted states in ascending order, or None for all.
-        id_prefix: Hexadecimal digits.
+        id_prefix, id_suffix: Hexadecimal digits.
         worker: A worker name, or a session ID as 32 hexadecimal digits.
         error: The class of the last error, with or without its module.
         place: The location of that error, as returned by ``failures.error_location``.
         payload: Text that the payload contains, ignoring ASCII case.
         unique_key: ``held`` if another task must hold the task's unique key, or ``free`` if none may.
+        key: The task's unique, debounce, order or idempotency key.
+        message: Text in the message of the last error, ignoring ASCII case. Only a worker's errors are searched,
+            because the broker's own can name hidden tasks.
     """
 
     states: tuple[State, ...] | None = None
@@ -80,6 +85,9 @@ class Filter:
     ended_since_ms: int | None = None
     ended_before_ms: int | None = None
     unique_key: str | None = None
+    key: str | None = None
+    message: str | None = None
+    id_suffix: str | None = None
 
     @classmethod
     def from_map(cls, fields: dict[str, Any]) -> Filter:
@@ -94,18 +102,19 @@ class Filter:
             else _parse_state_names(state_names if state_names.__class__ is list else [state_names])
         )
         texts = {field: _check_string(field, fields.get(field)) for field in _STRING_FIELDS}
-        if (id_prefix := texts["id_prefix"]) is not None:
-            texts["id_prefix"] = digits = id_prefix.replace("-", "").lower()
-            if not _ID_PREFIX.fullmatch(digits):
-                raise InvalidRequest.of(
-                    "filter.id_prefix", id_prefix, "must be the first hexadecimal digits of a task ID"
-                )
+        for field, end in (("id_prefix", "first"), ("id_suffix", "last")):
+            if (text := texts[field]) is not None:
+                texts[field] = digits = text.replace("-", "").lower()
+                if not _ID_PREFIX.fullmatch(digits):
+                    constraint = f"must be the {end} hexadecimal digits of a task ID"
+                    raise InvalidRequest.of(f"filter.{field}", text, constraint)
         if (worker := texts["worker"]) is not None:
             digits = worker.replace("-", "").lower()
             if _ID_TEXT.fullmatch(digits):  # This is a session ID. A worker's name is left unchanged.
                 texts["worker"] = digits
-        if texts["payload"] == "":
-            raise InvalidRequest.of("filter.payload", "", "the text to search for must not be empty")
+        for field in _SEARCH_FIELDS:
+            if texts[field] == "":
+                raise InvalidRequest.of(f"filter.{field}", "", "the text to search for must not be empty")
         times = {field: _check_time(field, fields.get(field)) for field in _TIME_FIELDS}
         unique_key = _check_key_status(fields.get("unique_key"))
         return cls(states, **texts, **times, unique_key=unique_key)  # type: ignore[arg-type]
@@ -125,6 +134,7 @@ class Filter:
             *more,
             *[None] * 10,
         ][:10]
+        key, message, suffix = more[10:] or [None] * 3
         if prefix is not None and not (prefix.__class__ is str and _ID_PREFIX.fullmatch(prefix)):
             raise InvalidRequest.of("filter.id_prefix", prefix, "must be 1 to 32 hexadecimal digits")
         return cls(
@@ -143,6 +153,9 @@ class Filter:
             _check_time("ended_since_ms", ended_since),
             _check_time("ended_before_ms", ended_before),
             _check_key_status(unique_key),
+            _check_string("key", key),
+            _check_string("message", message),
+            _check_string("id_suffix", suffix),
         )
 
     def to_map(self) -> dict[str, Any]:
@@ -167,6 +180,8 @@ class Filter:
             self.ended_since_ms,
         ]
         original_fields: list[object] = [single_state, self.queue, self.type, self.tag, self.ended_before_ms]
+        if (searches := [self.key, self.message, self.id_suffix]) != [None] * 3:
+            return [*original_fields, *added_fields, self.place, self.payload, self.unique_key, *searches]
         if self.unique_key is not None:
             return [*original_fields, *added_fields, self.place, self.payload, self.unique_key]
         if self.payload is not None:
@@ -176,14 +191,16 @@ class Filter:
         return original_fields if added_fields == [None] * len(added_fields) else original_fields + added_fields
 
 
-def redact_payload(fields: dict[str, Any], state_format: int) -> dict[str, Any]:
+def redact_payload(fields: dict[str, Any], state_format: int, *, is_filter: bool = True) -> dict[str, Any]:
     """Return a filter's fields for a lasting record. Its search text often identifies a person who is being erased.
 
     The field is replaced instead of removed, so that a reused filter does not match every task.
     """
     if state_format < replay_only.REDACTED_FILTERS_FORMAT:
         return fields
-    return fields | {"payload": "(redacted)"} if "payload" in fields else fields
+    # In the audit record of another action, `key` names an API key or the key of a limit.
+    names = _SEARCH_FIELDS if is_filter and state_format >= SEARCH_FILTERS_FORMAT else ("payload",)
+    return fields | {field: "(redacted)" for field in names if field in fields}
 
 
 class SearchPosition(NamedTuple):
@@ -238,13 +255,15 @@ class Matcher:
         self._states = None if task_filter.states is None else bytes(task_filter.states)
         self._queue = None if self.queue is None else keys.U32.pack(self.queue)
         self._type = None if self.type is None else keys.U32.pack(self.type)
-        self._prefix = task_filter.id_prefix
+        self._prefix, self._suffix = task_filter.id_prefix, task_filter.id_suffix
         self._created = _pack_range(task_filter.created_since_ms, task_filter.created_before_ms)
         self._ended = _pack_range(task_filter.ended_since_ms, task_filter.ended_before_ms)
         self._tag = task_filter.tag
         self._tag_bytes = (task_filter.tag or "").encode()
         self._payload_needles = None if task_filter.payload is None else _encoded_variants(task_filter.payload)
-        self.reads_specs = (task_filter.tag, task_filter.payload) != (None, None)
+        self._key = task_filter.key
+        self.reads_specs = (task_filter.tag, task_filter.payload, task_filter.key) != (None,) * 3
+        self._message = None if task_filter.message is None else task_filter.message.encode().lower()
         self._error = task_filter.error
         self._error_suffix = f".{task_filter.error}"  # The filter may omit the module of the error's class.
         self._location = task_filter.place
@@ -261,9 +280,8 @@ class Matcher:
         self._worker_bytes = b"" if self._worker is None else self._worker.encode()
         self._state_format = format_version.load(txn)
         self._ignores_final_states = self._state_format < replay_only.END_ERRORS_FORMAT
-        self._needs_more_than_header = (
-            self.reads_specs or (task_filter.worker, task_filter.error, task_filter.place) != (None,) * 3
-        )
+        self._has_error_filter = (self._error, self._location, self._message) != (None,) * 3
+        self._needs_more_than_header = self.reads_specs or self._has_worker_filter or self._has_error_filter
 
     def matches(self, id: bytes, raw: bytes) -> bool:
         """Return whether the task with the packed header ``raw`` matches the filter.
@@ -288,6 +306,8 @@ class Matcher:
         ):
             return False
         if self._prefix is not None and not id.hex().startswith(self._prefix):
+            return False
+        if self._suffix is not None and not id.hex().endswith(self._suffix):
             return False
         if self._is_key_held is not None and self._has_other_key_holder(id, raw) != self._is_key_held:
             return False
@@ -326,7 +346,7 @@ class Matcher:
         """
         has_history = raw[t.HISTORY_OFFSET : t.HISTORY_OFFSET + 4] != _NO_HISTORY
         has_error = has_history or (raw[t.STATE_OFFSET] in STATE_GROUPS["failed"] and not self._ignores_final_states)
-        if (self._error is not None or self._location is not None) and not has_error:
+        if self._has_error_filter and not has_error:
             return False
         if self._has_worker_filter and raw[t.STATE_OFFSET] in _STATES_WITH_WORKER:
             return raw.endswith(self._worker_bytes)
@@ -335,7 +355,7 @@ class Matcher:
     def _matches_history_and_spec(self, task: t.Task) -> bool:
         if self._has_worker_filter and not self._matches_worker(task):
             return False
-        if (self._error is not None or self._location is not None) and not self._matches_last_error(task):
+        if self._has_error_filter and not self._matches_last_error(task):
             return False
         return not self.reads_specs or self._matches_spec(task)
 
@@ -359,11 +379,18 @@ class Matcher:
     def _matches_last_error(self, task: t.Task) -> bool:
         for row in self._read_history(task):
             if row[history.ROW_ERROR] is not None:
-                return self._matches_error(row[history.ROW_ERROR])
-        if self._ignores_final_states:
+                return self._matches_message(row) and self._matches_error(row[history.ROW_ERROR])
+        if self._ignores_final_states or self._message is not None:
             return False
         # A task that failed without a handler error, for example at its deadline, gets an error from its final state.
         return task.state in STATE_GROUPS["failed"] and self._matches_error(t.final_state_error(task))
+
+    def _matches_message(self, row: list[Any]) -> bool:
+        if self._message is None:
+            return True
+        _kind, message, _traceback = row[history.ROW_ERROR]
+        is_from_worker = row[history.ROW_KIND] == history.FAILED and isinstance(message, str)
+        return is_from_worker and self._message in message.encode().lower()
 
     def _matches_error(self, error: list[str]) -> bool:
         """Return whether an error, ``[class, message, traceback]``, has the class and code location in the filter."""
@@ -394,6 +421,8 @@ class Matcher:
         self.spec_bytes += len(raw)
         if self._tag is not None and (self._tag_bytes not in raw or self._tag not in parse(raw).tags):
             return False
+        if self._key is not None and (self._key.encode() not in raw or self._key not in _list_keys(parse(raw))):
+            return False
         needles = self._payload_needles
         if needles is None:
             return True
@@ -411,6 +440,10 @@ class Matcher:
         is_match = _contains_any(part, needles)
         self.interrupted = self._resume = None if is_match or end >= len(payload) else SearchPosition(id, end)
         return is_match
+
+
+def _list_keys(spec: Spec) -> list[str | None]:
+    return [spec.idempotency_key, spec.order_key, *(rule[0] for rule in (spec.unique, spec.debounce) if rule)]
 
 
 def _encoded_variants(text: str) -> set[bytes]:
