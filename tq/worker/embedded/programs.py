@@ -15,7 +15,7 @@ import socket
 import subprocess
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from functools import partial, wraps
 from typing import Any, Final
@@ -77,21 +77,48 @@ class _Programs:
     def __init__(self, context: AttemptContext) -> None:
         self._context = context
         self._canaries: dict[subprocess.Popen[Any], _Canary] = {}
+        self._shielded: set[subprocess.Popen[Any]] = set()  # They may have left the group, or may ignore its signals.
 
-    def add(self, program: subprocess.Popen[Any], canary: _Canary) -> None:
+    def add(self, program: subprocess.Popen[Any], canary: _Canary, *, is_shielded: bool) -> None:
         self._canaries[program] = canary
+        if is_shielded:
+            self._shielded.add(program)
 
     def __call__(self) -> None:
-        """Raise ``Stopped`` if a signal may have hit a program. An event loop's program is exempt if it succeeded."""
+        """Raise ``Stopped`` if a signal may have hit a program. Without a ``wait`` call, a success is trusted."""
         for program, canary in list(self._canaries.items()):
-            status = program.returncode
+            status = 0 if _has_succeeded_unnoticed(program) else program.returncode
             if status != 0:
                 _stop_if_signalled(self._context, canary)
             if status is not None:
-                self.remove(program)
+                self._remove(program)
 
-    def remove(self, program: subprocess.Popen[Any]) -> _Canary | None:
+    def before_wait(self, program: subprocess.Popen[Any], timeout: float | None) -> None:
+        """Note whether a program has left the group, as ``timeout`` does. That is unknown once it has been reaped."""
+        if program in self._canaries and program.returncode is None:
+            with suppress(OSError):
+                if timeout is None:
+                    os.waitid(os.P_PID, program.pid, os.WEXITED | os.WNOWAIT)
+                if os.getpgid(program.pid) != os.getpgrp():
+                    self._shielded.add(program)
+
+    def after_wait(self, program: subprocess.Popen[Any]) -> None:
+        is_spared = program in self._shielded and program.returncode == 0
+        if (canary := self._remove(program)) is not None and not is_spared:
+            _stop_if_signalled(self._context, canary)
+
+    def _remove(self, program: subprocess.Popen[Any]) -> _Canary | None:
+        self._shielded.discard(program)
         return self._canaries.pop(program, None)
+
+
+def _has_succeeded_unnoticed(program: subprocess.Popen[Any]) -> bool:
+    """Return whether a program that the task neither reads nor waits for has exited with 0. It is not reaped."""
+    if program.returncode is None and program.stdout is None:
+        with suppress(OSError):
+            end = os.waitid(os.P_PID, program.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            return end is not None and (end.si_code, end.si_status) == (os.CLD_EXITED, 0)
+    return False
 
 
 def _stop_if_signalled(context: AttemptContext, canary: _Canary) -> None:
@@ -147,15 +174,17 @@ def watch_programs() -> Iterator[None]:
             with LAZY_INIT_LOCK:
                 if not isinstance(programs := context.check_programs, _Programs):
                     programs = context.check_programs = _Programs(context)
-            programs.add(self, canary)
+            programs.add(self, canary, is_shielded=options.get("preexec_fn") is not None)
 
     @wraps(original_wait)
     def wait(self: subprocess.Popen[Any], timeout: float | None = None) -> int:
-        status = original_wait(self, timeout)
         context = None if current_loop_library() == "trio" else watch.find_attempt()  # trio itself calls this method.
         programs = None if context is None else context.check_programs
-        if context is not None and isinstance(programs, _Programs) and (canary := programs.remove(self)):
-            _stop_if_signalled(context, canary)
+        if not isinstance(programs, _Programs):
+            return original_wait(self, timeout)
+        programs.before_wait(self, timeout)
+        status = original_wait(self, timeout)
+        programs.after_wait(self)
         return status
 
     @wraps(original_system)

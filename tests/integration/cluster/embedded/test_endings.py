@@ -248,6 +248,45 @@ def test_task_runs_again_only_if_ctrl_c_has_hit_its_program(tmp_path):
     assert read_words(tmp_path / "ended") == names
 
 
+SPARED_PROGRAMS = """
+import os, signal, subprocess, sys, time, tq
+app = tq.App()
+LEAVE_GROUP = [sys.executable, "-c", "import os, sys; os.setpgrp(); os.execvp('sh', sys.argv[1:])"]
+
+@app.task
+def send(kind: str) -> None:
+    if kind == "forgotten":
+        program = subprocess.Popen(f"echo {kind} >>ended", shell=True)
+        os.waitid(os.P_PID, program.pid, os.WEXITED | os.WNOWAIT)
+        with open("ready", "a") as file:
+            print(kind, file=file)
+        while not os.path.exists("go"):
+            time.sleep(0.05)
+        return
+    command = ["sh", "-c", f"echo {kind} >>ready; until [ -e go ]; do sleep 0.05; done; echo {kind} >>ended"]
+    prepare = {"session": os.setsid, "ignores": lambda: signal.signal(signal.SIGINT, signal.SIG_IGN)}.get(kind)
+    subprocess.run(command if prepare else LEAVE_GROUP + command, preexec_fn=prepare)
+
+signal.signal(signal.SIGINT, lambda *_: None)
+with app.embedded("queue"):
+    for handle in [send.submit(kind) for kind in sys.argv[1:]]:
+        handle.result()
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows the group of a process that has exited")
+def test_task_runs_once_if_ctrl_c_has_spared_its_program(tmp_path):
+    kinds = ["forgotten", "ignores", "leaves", "session"]
+    (tmp_path / "script.py").write_text(SPARED_PROGRAMS)
+    with subprocess.Popen([sys.executable, "script.py", *kinds], cwd=tmp_path, start_new_session=True) as host:
+        try:
+            until(lambda: read_words(tmp_path / "ready") == kinds)
+            os.killpg(host.pid, signal.SIGINT)
+        finally:
+            (tmp_path / "go").touch()
+    assert (host.returncode, read_words(tmp_path / "ended")) == (0, kinds)
+
+
 TERMINATED_MAP = """
 import asyncio, os, signal, threading, time, tq
 app = tq.App()
