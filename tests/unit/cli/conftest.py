@@ -6,7 +6,6 @@ import os
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
@@ -16,8 +15,10 @@ BROKER_UID = 7379
 @pytest.fixture(autouse=True)
 def restored_environment() -> Iterator[None]:
     """Undo the variables that a command, such as ``tq dev``, sets for its child processes."""
-    with mock.patch.dict(os.environ):
-        yield
+    before = dict(os.environ)
+    yield
+    for name in os.environ.keys() - before.keys():
+        del os.environ[name]
 
 
 @pytest.fixture
