@@ -11,8 +11,19 @@ from types import FunctionType, MethodType
 from typing import Any
 
 
+def is_wrapped(function: Any) -> bool:
+    """Return whether a wrapper may hide behind the function's signature, and see which arguments are positional."""
+    if isinstance(function, partial):
+        return is_wrapped(function.func)
+    return (
+        hasattr(function, "__wrapped__")
+        or hasattr(function, "__signature__")
+        or (not inspect.isroutine(function) and hasattr(type(function).__call__, "__wrapped__"))
+    )
+
+
 def find_strict_wrapper(function: Any) -> inspect.Signature | None:
-    """Return the signature of the function's outermost wrapper, if it may reject a call by keyword."""
+    """Return the signature of the function's outermost wrapper, unless it accepts every form of a call."""
     is_method = isinstance(function, MethodType)
     wrapper = function.__func__ if is_method else function
     if not hasattr(wrapper, "__wrapped__") or isinstance(wrapper, partial):  # A partial adds arguments.
@@ -20,7 +31,7 @@ def find_strict_wrapper(function: Any) -> inspect.Signature | None:
     if (signature := _find_own_signature(wrapper, is_method=is_method)) is None:
         return None
     kinds = {parameter.kind for parameter in signature.parameters.values()}
-    return None if kinds - {inspect.Parameter.VAR_POSITIONAL} == {inspect.Parameter.VAR_KEYWORD} else signature
+    return None if kinds == {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD} else signature
 
 
 def _find_own_signature(wrapper: Any, *, is_method: bool) -> inspect.Signature | None:

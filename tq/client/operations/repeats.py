@@ -2,7 +2,7 @@
 
 The client reads the existing task, and submits again with that task's volatile headers. The brokers thus still compare
 everything else, so another tenant's task stays a conflict. Brokers ignore trace headers themselves, but not before
-their cluster uses TRACE_HEADERS_FORMAT, so those count as volatile too.
+their cluster uses TRACE_HEADERS_FORMAT, so those count as volatile too. So does the form of the call.
 
 An outbox resolves a difference in the policy (``declared_options.POLICY``) in the same way.
 
@@ -19,8 +19,9 @@ from tq import limits
 from tq.client.effects import Operation
 from tq.client.models import Submitted
 from tq.client.operations.base import BaseOperations
-from tq.errors import NotFound, PermissionDenied
+from tq.errors import NotFound, PermissionDenied, TqError
 from tq.model.declared_options import POLICY
+from tq.model.enums import POSITIONAL_HEADER
 from tq.model.task_spec import Spec, encode_with, options_of, parse, parse_each
 from tq.model.trace_headers import as_repeat_of, spec_without_trace
 from tq.protocol import messages as m
@@ -37,7 +38,7 @@ def resolve_repeats(
     conflicts = [position for position, item in enumerate(outcomes[: len(raws)]) if item.outcome == "conflict"]
     if not conflicts:
         return outcomes
-    volatile, specs = operations.gate.volatile_headers, parse_each(raws)
+    volatile, specs = {*operations.gate.volatile_headers, POSITIONAL_HEADER}, parse_each(raws)
     valid_specs = [spec for spec in specs if isinstance(spec, Spec)]
     in_batch = {
         spec.idempotency_key or spec.id: dict(spec.headers) for spec in reversed(valid_specs)
@@ -45,12 +46,14 @@ def resolve_repeats(
     repeats: dict[int, bytes] = {}
     for position in conflicts:
         spec, error = specs[position], outcomes[position].error
-        if not isinstance(spec, Spec) or (not volatile and spec_without_trace(spec) == spec):
+        if not isinstance(spec, Spec) or not (operations.gate.volatile_headers or _may_be_repeat(spec, error)):
             continue
         names_task = error is not None and "id" in error.detail
         headers = (yield from _read_headers(operations, outcomes[position].raw_id, timeout)) if names_task else None
         if headers is None:  # A rejected atomic batch can repeat one of its own tasks, which was then not stored.
             headers = in_batch[spec.idempotency_key or spec.id]
+            if headers == dict(spec.headers):  # The task is unreadable, and may come from a submitter without a form.
+                headers = {name: value for name, value in headers.items() if name != POSITIONAL_HEADER}
         if (repeat := as_repeat_of(spec, headers, volatile)) != spec:
             repeats[position] = encode_with(repeat, options_of(raws[position]))
     if repeats:
@@ -67,6 +70,13 @@ def _adopt_five_attempts(raws: list[bytes], outcomes: list[Submitted], send: Sen
             if retry.attempts_max == limits.ATTEMPTS_DEFAULT:
                 repeats[position] = _with_policy(raw, {"retry": retry._replace(attempts_max=limits.ATTEMPTS_SHORT)})
     return (yield from _resend(raws, outcomes, repeats, send)) if repeats else outcomes
+
+
+def _may_be_repeat(spec: Spec, conflict: TqError | None) -> bool:
+    """Return whether a trace or the form of a call may be the cause of a conflict."""
+    differs = () if conflict is None else conflict.detail.get("differs", ())
+    has_form = POSITIONAL_HEADER in dict(spec.headers) or f"headers.{POSITIONAL_HEADER}" in differs
+    return has_form or spec_without_trace(spec) != spec
 
 
 def adopt_earlier_policies(raws: list[bytes], outcomes: list[Submitted], send: Send) -> Operation[list[Submitted]]:
