@@ -50,8 +50,6 @@ UNIX_ONLY = [
 
 WHEEL_PLATFORMS = ["aarch64-apple-darwin", "x86_64-pc-windows-msvc"]
 PURE_PYTHON_SOURCE_PACKAGE = "pysyncobj"
-DOCUMENTED_MISSING_WHEELS = {"3.15": ["lmdb"]}
-"""The packages that need a compiler, by Python version. Keep docs/start/platforms.md in agreement."""
 
 
 def runs_on(platform: str, path: str) -> bool:
@@ -88,7 +86,6 @@ def find_missing_wheel(platform: str, python: str) -> str | None:
         ":all:",
         "--no-binary",
         PURE_PYTHON_SOURCE_PACKAGE,
-        *(f"--no-binary={package}" for package in DOCUMENTED_MISSING_WHEELS.get(python, [])),
     ]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     return result.stderr if result.returncode else None
