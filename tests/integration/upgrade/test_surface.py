@@ -23,7 +23,8 @@ from tq.bench.processes import Sandbox, find_free_ports
 Surface = dict[str, list[str]]
 HARMLESS_CHANGES = {"[storage]": {"checkpoint_ms defaults to 100"}}  # The interval affects only speed.
 _CLIENT = "change_notes hear notes tell"
-_CONTEXT = "aside gives_up has_submitted logged remembering take_submitted teller undone wait_by word"
+_CONTEXT = "aside gives_up has_submitted logged remembering take_submitted teller task_waits undone wait_by waits word"
+_HANDLE = "aresult_here result_here"
 _FOLDER = {"--folder", "--folder takes a value"}
 REMOVED = {
     location: set(names.split())
@@ -36,17 +37,20 @@ REMOVED = {
         "tq.Client": _CLIENT,
         "tq.Context": _CONTEXT,
         "tq.Group": "asubmit_as submit_as",
+        "tq.GroupHandle": _HANDLE,
         "tq.Handlers": "mark_durable",
         "tq.Job": "of",
         "tq.MessageBatch": "words",
         "tq.StreamPage": "ear",
         "tq.Task": "stands_as",
+        "tq.TaskHandle": _HANDLE,
+        "tq.WorkflowHandle": _HANDLE,
         "tq.Workflow": "asubmit_as submit_as",
         "tq.contrib.celery": "Shaped",
         "tq.contrib.celery.Celery": "has_stand_in",
         "tq.contrib.django.TqBackend": "save_metadata",
         "tq.testing.Worker": "notes",
-        "tq.worker.context": "Aside Channel Teller is_last waiting working",
+        "tq.worker.context": "Aside Channel Teller is_last waiting waiting_for_tasks working",
         "tq.worker.context.Context": _CONTEXT,
         "tq.worker.handlers": "Loaded adding returns_coroutine",
         "tq.worker.handlers.Handler": "asks gives_up",
@@ -61,8 +65,10 @@ REMOVED = {
 }
 """The old and internal names that this release removes, by location. Their members need no entry."""
 CHANGED_DEFAULTS = {
+    "tq.App.embedded()": {"drain defaults to 5"},
     "tq.Context()": {"max_attempts defaults to 5"},
     "tq.Retry()": {"max_attempts defaults to 5"},
+    "tq.contrib.django.on_commit()": {"robust defaults to True"},
     "tq.worker.context.Context()": {"max_attempts defaults to 5"},
     **{
         f"tq.testing.{name}.run_until_done()": {"timeout defaults to 36000.0"}
