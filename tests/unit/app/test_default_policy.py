@@ -241,6 +241,40 @@ def test_a_schedule_that_queues_its_runs_skips_none_if_each_fails(broker):
     assert (schedule.runs, schedule.skipped, broker.client.get(first.id).state) == (6, 0, "dead")
 
 
+@pytest.mark.parametrize(
+    ("overlap", "depth", "retry", "state", "runs"),
+    [
+        ("skip", 1, None, "dead", 4),
+        ("skip", 2, None, "dead", 4),
+        ("queue", 1, None, "dead", 4),
+        ("allow", 1, None, "waiting", 4),
+        ("skip", 1, Retry(max_attempts=20), "waiting", 1),
+    ],
+)
+def test_default_retries_in_a_returned_workflow_make_no_schedule_skip(broker, overlap, depth, retry, state, runs):
+    app, ids = App(), []
+
+    @app.task(name="part", retry=retry)
+    def part(is_failing: bool, depth: int):
+        if depth > 1:
+            return part.task(is_failing, depth - 1)
+        if is_failing:
+            raise ConnectionError
+        return None
+
+    @app.cron("0 * * * *", name="report", overlap=overlap)
+    @app.task(name="report")
+    def report():
+        ids.append(current().id)
+        return group([part.task(len(ids) == 1, depth)])
+
+    broker.run(app)
+    while not ids:
+        broker.advance(600)
+    broker.advance(3 * HOUR + 60)
+    assert (broker.client.get(ids[0]).state, len(ids)) == (state, runs)
+
+
 def test_a_schedule_that_skips_has_five_attempts_with_its_own_backoff(broker):
     for overlap, attempts in [("skip", 5), ("queue", 5), ("allow", 20)]:
         broker.client.set_cron(overlap, "@daily", "call", b"{}", overlap=overlap, retry=FAST)
