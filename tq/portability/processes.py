@@ -108,7 +108,8 @@ def has_child_exited(pid: int) -> bool:
     """Return whether a child process has exited, without collecting its exit status."""
     if sys.platform == "win32":
         raise AssertionError("Windows runs no workers")
-    return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+    else:  # noqa: RET506  # mypy skips this branch on Windows, but would report it as unreachable without `else`.
+        return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
 
 
 def process_clock_s() -> float:

@@ -100,8 +100,10 @@ class Candidate:
                     and self._elections.count_vote(peer)
                 ):
                     syncobj.feed_vote(peer, now_s)
+            case TimeoutNow() if self._is_recovering():
+                pass  # The leader abandons its transfer.
             case TimeoutNow():
-                if syncobj.role is Role.FOLLOWER and self._known_leader() == peer and not self._is_recovering():
+                if syncobj.role is Role.FOLLOWER and self._known_leader() == peer:
                     self.start_election(now_s, transfer=True)
             case _:
                 assert_never(message)

@@ -13,7 +13,7 @@ from tests.integration.upgrade import gates, killed, killed_shop, released
 from tests.integration.upgrade.golden_logs import DIGEST_BYTES
 from tests.support.archives import unpack_all
 from tests.support.stored_tasks import iter_tasks, open_state
-from tq import Client, Unique
+from tq import Client, Unique, limits
 from tq.store.digest import state_digest
 
 COMMITS = sorted(path.name.partition(".")[0] for path in killed.FOLDER.iterdir())
@@ -40,7 +40,9 @@ def test_tail_has_durable_commands_and_produces_the_recorded_digest(commit: str,
 
 @pytest.mark.parametrize("commit", COMMITS)
 def test_broker_keeps_the_outcomes_and_no_step_runs_again(commit: str, sandbox: Sandbox) -> None:
-    broker = sandbox.broker({"limits": {"disk_free_min_bytes": 0}}, name="n1")
+    # The archived tasks have finished long ago.
+    retention = dict.fromkeys(("finished_keep_ms", "dead_keep_ms"), limits.DURATION_MS_MAX)
+    broker = sandbox.broker({"limits": {"disk_free_min_bytes": 0}, "retention": retention}, name="n1")
     unpack(commit, sandbox.folder).rename(broker.data)
     acknowledged = read_acknowledged(broker.data)
     broker.start_ready()

@@ -42,6 +42,12 @@ def read(archive):
     return json.loads(lzma.decompress(archive.read_bytes()))
 
 
+def find_interpreter_changes(name, case):
+    """Return the readings of the original error that differ from those on the Python that recorded the case."""
+    original = error_readers.observe_case(name, error_readers.CASES[name][0])
+    return {key: original.get(key) for key in case["as_original"] if original.get(key) != case["kept"][key]}
+
+
 @archived("clock_readings")
 def test_clock_readings(archive):
     for history in read(archive).values():
@@ -58,7 +64,9 @@ def test_stored_errors_keep_their_readings(archive):
                 error_readers.runs.clear()
                 assert_replays(error_readers.app, case["history"])
                 (replayed,) = error_readers.runs
-                changed += [(kind, name, key) for key, text in case["kept"].items() if replayed.get(key) != text]
+                changes = find_interpreter_changes(name, case)
+                expected = case["kept"] | {key: text for key, text in changes.items() if text is not None}
+                changed += [(kind, name, key) for key, text in expected.items() if replayed.get(key) != text]
     assert changed == []
 
 
@@ -68,6 +76,7 @@ def test_new_errors_keep_what_the_release_kept(archive):
     for name, old in read(archive)["durable"].items():
         new = error_readers.compare(error_readers.app.tasks["durable"], name)
         lost |= {(name, key) for field in ("kept", "as_original") for key in old[field] if key not in new[field]}
+        lost -= {(name, key) for key, text in find_interpreter_changes(name, old).items() if text is None}
     assert lost <= CHANGED_IN_DURABLE_TASKS
 
 
@@ -76,7 +85,8 @@ def test_steps_with_sets_keep_their_results_and_ids(archive):
     """The release stored the first of two equal calls, and crashed in the second."""
     recorded = read(archive)
     # With another seed, only these keys are the same. The others below depend on an address, even with the same seed.
-    for seed, names in (("1", recorded.keys() - {"mixed", "time", "address"}), ("random", set_values.STABLE)):
+    # Python 3.12 has changed the hash of a path, so that task pauses.
+    for seed, names in (("1", recorded.keys() - {"mixed", "time", "address", "Path"}), ("random", set_values.STABLE)):
         environ = os.environ | {"PYTHONPATH": str(released.ROOT), "PYTHONHASHSEED": seed}
         argv = [sys.executable, "-P", set_values.__file__, "1", "2"]
         resumed = json.loads(subprocess.check_output(argv, input=json.dumps(recorded), env=environ, text=True))
