@@ -12,6 +12,7 @@ from typing import Any, Final
 from tq.verdicts import Fatal
 
 _CSV_MODULES: Final = ("csv", "_csv")
+_SEEK_END: Final = 2
 
 
 class Streams:
@@ -29,7 +30,7 @@ class Streams:
                 self._iterators.append((value, _position(value)))
             elif all(hasattr(cls, name) for name in ("readable", "seekable", "seek", "tell")):
                 with suppress(OSError, ValueError):  # It is closed, or the caller is iterating over its lines.
-                    if value.readable() is True and value.seekable() is True:
+                    if value.readable() is True and value.seekable() is True and _is_input(value):
                         self._files.append((value, value.tell()))
 
     def rewind(self) -> None:
@@ -42,6 +43,17 @@ class Streams:
         for file, position in self._files:
             with suppress(ValueError):  # A try has closed it, so the next one fails if it reads.
                 file.seek(position)
+
+
+def _is_input(file: Any) -> bool:
+    """Return whether a readable file is meant to be read. Rewinding an output could overwrite another step's data."""
+    if not getattr(file, "writable", bool)():
+        return True
+    position = file.tell()
+    if file.seek(0, _SEEK_END) == position:
+        return False
+    file.seek(position)
+    return True
 
 
 def _position(iterator: Any) -> int | None:

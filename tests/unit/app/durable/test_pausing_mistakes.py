@@ -632,3 +632,21 @@ def test_retried_step_never_gets_the_rest_of_a_stream(kind, reads):
             assert handle.result() == 4
         else:
             assert (handle.status().state, len(tries)) == ("dead", 1)
+
+
+def test_retried_step_does_not_overwrite_an_output():
+    app, output, tries = App(), io.StringIO(), []
+
+    @step(name="write", key="all", retry=Retry(max_attempts=2, backoff_base=0.01))
+    def write(file) -> None:
+        tries.append(file)
+        if len(tries) == 1:
+            output.write("from another step, ")
+            raise OSError
+        file.write("from this one")
+
+    job = app.durable_task(name="job")(lambda: write(output))
+    with memory_broker(check=False) as broker:
+        broker.run(app)
+        job.submit().result(timeout=10)
+    assert output.getvalue() == "from another step, from this one"
