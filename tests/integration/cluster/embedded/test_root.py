@@ -60,6 +60,10 @@ def new_site():
 @contextmanager
 def serve(site):
     user = {"user": OWNER, "group": OWNER, "extra_groups": []}
+    try:
+        subprocess.run([sys.executable, "-V"], check=True, capture_output=True, **user)
+    except PermissionError:
+        pytest.skip("other users cannot run this environment's Python")
     environ = {name: value for name, value in os.environ.items() if not name.startswith("TQ_")}
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-c", SERVE], cwd=site, env=environ, **pipes, **user) as host:
