@@ -14,6 +14,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import psycopg
@@ -54,7 +55,7 @@ def url(request: pytest.FixtureRequest, sandbox: Sandbox) -> Iterator[str]:
     if request.param == "postgresql":
         database_url = request.getfixturevalue("server").url
     create_tables(database_url)
-    with connect(database_url) as connection:
+    with closing(connect(database_url)) as connection:
         connection.execute("CREATE TABLE orders (id INTEGER PRIMARY KEY)")
         connection.commit()
     yield database_url
