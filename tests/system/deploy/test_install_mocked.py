@@ -89,8 +89,8 @@ UNUSABLE_PYTHONS = {  # The machine's setup, and a part of the error.
     "old": (OLD_PYTHON, "Python 3.15"),
     "in a home": (f"{OLD_PYTHON}; mount -t tmpfs tmpfs /home; {add_python('/home/ada/bin')}", "hides /home"),
     "link into a home": (
-        f"{OLD_PYTHON}; mount -t tmpfs tmpfs /root; ({add_python('/root/bin')}); ln -s /root/bin/* /run/home/bin",
-        "hides /root",
+        f"{OLD_PYTHON}; mount -t tmpfs tmpfs ~root; ({add_python('~root/bin')}); ln -s ~root/bin/* /run/home/bin",
+        f"hides {Path('~root').expanduser()}",
     ),
     "private": (f"{OLD_PYTHON}; {add_python('/srv/python')}; chmod 700 /srv/python", "/srv/python/python3.15"),
     "without ensurepip": ("touch /run/no-ensurepip", "python3.15-venv"),
