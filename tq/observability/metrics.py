@@ -171,8 +171,11 @@ def _queue_metrics(queues: Sequence[Any]) -> Iterable[Metric]:
     )
     paused = Gauge("tq_queue_paused", "1 if the queue is paused", labels=["queue"])
     bound = Gauge("tq_queue_max_length", "Maximum queue length, if one is set", labels=["queue"])
+    fallback = Gauge("tq_tasks_fallback", "Ready and running tasks of fallback workers, if any", labels=["queue"])
     for queue in queues:
         name = queue["name"]
+        if count := queue.get("fallback_ready", 0) + queue.get("fallback_running", 0):
+            fallback.add_metric([name], count)
         for band, count in queue["pending"].items():
             pending.add_metric([name, band], count)
         running.add_metric([name], queue["running"])
@@ -187,6 +190,7 @@ def _queue_metrics(queues: Sequence[Any]) -> Iterable[Metric]:
         if settings["max_length"] is not None:
             bound.add_metric([name], settings["max_length"])
     yield from (pending, running, scheduled, diverged, oldest, blocked, oldest_blocked, stalled, paused, bound)
+    yield fallback
     yield _schedule_metric(queues)
     yield _error_pause_metric(queues)
 

@@ -45,6 +45,7 @@ workers: {}
 #    queues: [mail]       # defaults to the queues of the app's tasks
 #    concurrency: 4
 #    drainSeconds: 25     # how long running tasks have to finish when a pod stops
+#    fallback: false      # true for another release, which takes only the tasks that the current code cannot run
 #    args: [--max-memory-mb, "400"]
 #    env: []              # this and the next four have the same form as in a pod
 #    envFrom: []

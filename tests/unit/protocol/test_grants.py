@@ -16,10 +16,12 @@ def test_grant_without_optional_fields_has_none_for_them() -> None:
 
 def test_grant_and_its_pages_ignore_appended_fields() -> None:
     unknown = ["newer"] * 5
-    (grant,) = decode_grants([[*REQUIRED, b"half", [["x"], [], b"next", *unknown], [7, [], None, 3, *unknown]]])
+    (grant,) = decode_grants([[*REQUIRED, b"half", [["x"], [], b"next", *unknown], [7, [], None, 3, True, *unknown]]])
     assert grant.checkpoint == b"half"
     assert InputsPage.decode(grant.inputs) == InputsPage(parameters=["x"], rows=[], cursor=b"next")
-    assert StepLogPage.decode(grant.step_log) == StepLogPage(log_ms=7, rows=[], cursor=None, pause_tries=3)
+    assert StepLogPage.decode(grant.step_log) == StepLogPage(
+        log_ms=7, rows=[], cursor=None, pause_tries=3, can_hand_over=True
+    )
     assert decode_grants([[*grant, *unknown]]) == [grant]
 
 

@@ -10,9 +10,11 @@ import attrs
 
 from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.broker.leader.leadership import Leadership
+from tq.broker.leader.leases import WorkerSession
 from tq.broker.stats.counters import Statistics
 from tq.broker.stats.node_status import StatusReporter
 from tq.broker.stats.queue_summary import QueueSummary
+from tq.model.enums import FALLBACK_MARK
 from tq.model.named_limits import LimitView
 from tq.model.status import ClusterStatus
 from tq.model.views import QueueView
@@ -67,11 +69,7 @@ def _count_problems(
     sessions = [
         worker for worker in leadership.leases.sessions.values() if any(queue in visible for queue in worker.queues)
     ]
-    workers = (
-        [_Worker(worker.name, worker.queues, worker.types, worker.stats) for worker in sessions]
-        if leadership.is_serving
-        else None
-    )
+    workers = [_describe_worker(worker) for worker in sessions] if leadership.is_serving else None
     counts = Counter(dict.fromkeys(CODES, 0))
     checked = 0
     queues = (_queue_from_row(row) for row in summary.rows if row["name"] in visible)
@@ -95,6 +93,11 @@ class _Worker:
     stats: Mapping[str, Any]
     info: Mapping[str, Any] = attrs.field(factory=dict)  # It affects only the text of a problem.
     more: Mapping[str, Any] = attrs.field(factory=dict)
+
+
+def _describe_worker(worker: WorkerSession) -> _Worker:
+    more = {"fallback": True} if FALLBACK_MARK in worker.types else {}
+    return _Worker(worker.name, worker.queues, worker.types, worker.stats, more=more)
 
 
 @attrs.frozen

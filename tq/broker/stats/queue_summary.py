@@ -27,7 +27,7 @@ from tq.statemachine.batches.running_calls import count_running_calls
 from tq.statemachine.blockers.counts import count_blocked
 from tq.statemachine.blockers.oldest import OldestBlocked
 from tq.statemachine.limits.gates import Gates
-from tq.statemachine.views import queries
+from tq.statemachine.views import fallback_load, queries
 from tq.store.txn import ReadTxn
 from tq.system import Clock
 
@@ -85,6 +85,7 @@ class QueueSummaryCache:
         self._schedules = BlockedSchedules()
         self._findings = TaskFindings()
         self._batched: set[str] = set()  # The manifests' batch types, which every change of a manifest replaces.
+        self._fallback_workers: object = {}  # Those that the cached rows take into account.
         self._refresh_count = 0  # The number of refreshes that have started.
         # The latest summary. The initial one is empty, and counts as stale.
         self._summary = QueueSummary(generation=0, start_index=-1, created_ms=0, index=-1, rows=(), encoded_rows=())
@@ -143,6 +144,9 @@ class QueueSummaryCache:
             self._blocked = BlockedTasks()
         if (batched := machine.manifests.batched) is not self._batched and (batched or self._batched):
             self._batched = batched
+            self._changed_queues.update(self._names)
+        if machine.fallbacks.workers != self._fallback_workers:
+            self._fallback_workers = machine.fallbacks.workers
             self._changed_queues.update(self._names)
         self._changed_queues |= machine.take_changed_queues() | self._blocked.limited_queues
         return self._changed_queues
@@ -203,6 +207,8 @@ class QueueSummaryCache:
                     sessions = [session for session in machine.batch_sessions() if counts["name"] in session.queues]
                     if (calls := count_running_calls(txn, queue, running, sessions)) < running:
                         blocked["running_calls"] = calls
+                if machine.fallbacks.workers:
+                    _separate_fallback_tasks(machine, txn, queue, gates, counts, blocked)
                 if schedules := self._schedules.by_queue.get(queue):
                     blocked["blocked_schedules"] = schedules
                 # In this order, the age remains the last field.
@@ -214,6 +220,18 @@ class QueueSummaryCache:
             yield
         for removed in self._blocked.limited_queues.difference(self._names):
             self._blocked.forget(removed)
+
+
+def _separate_fallback_tasks(
+    machine: StateMachine, txn: ReadTxn, queue: int, gates: Gates, counts: QueueView, blocked: BlockedView
+) -> None:
+    """Add the counts of the fallback workers' tasks to ``blocked``, and remove their types from ``counts``."""
+    ready, reserved_types = fallback_load.count_ready(machine, queue, gates)
+    if ready := min(ready, count_in_state(counts, "pending") - blocked.get("blocked", 0)):
+        blocked["fallback_ready"] = ready
+    if counts["running"] and (running := fallback_load.count_running(machine, txn, queue)):
+        blocked["fallback_running"] = min(running, counts["running"])
+    counts["ready_types"] = [type_ for type_ in counts["ready_types"] if type_ not in reserved_types]
 
 
 @attrs.define

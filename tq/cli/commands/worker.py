@@ -101,6 +101,14 @@ def run(
             "--burst", help="Exit when no work is ready, without waiting for delayed tasks. For scheduled jobs and CI."
         ),
     ] = False,
+    fallback: Annotated[
+        bool,
+        typer.Option(
+            "--fallback",
+            help="Take only the tasks that the other workers' code cannot replay or does not define. Use it to keep "
+            "the outgoing release after a deploy or a rollback.",
+        ),
+    ] = False,
     celery: Annotated[
         bool, typer.Option("--celery", help="Treat MODULE[:APP] as a Celery app that uses tq as its broker.")
     ] = False,
@@ -170,6 +178,7 @@ def run(
         blocked_ms_max=math.ceil((times.parse_duration("--max-blocked", max_blocked) or 0) * 1000),
         open_relay=_prepare_relay(outbox),
         is_burst=burst,
+        is_fallback=fallback,
     )
     raise typer.Exit(main(options))
 

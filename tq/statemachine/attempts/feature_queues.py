@@ -9,7 +9,7 @@ type's name, preceded by the features.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from functools import lru_cache
 from typing import Final
 
 from tq.model.enums import Feature
@@ -22,6 +22,11 @@ NEEDS_DURABLE: Final = 1 << 29
 """The step log has records that workers before 0.4.0 cannot replay. This bit is only set together with NEEDS_STEPS."""
 NEEDS_LIMITS: Final = 1 << 28
 """The task has named limits. The other bits are then not its type and features (``limits/gated_lanes.py``)."""
+HANDED_OVER: Final = 1 << 27
+"""The task is meant for a fallback worker (``fallback.py``). This bit is only set together with NEEDS_DURABLE."""
+ROUTES: Final = 3
+"""A handed-over task with a *route* from 1 to this number is meant for only some of the fallback workers."""
+_ROUTE_SHIFT: Final = 25
 
 _FEATURE_BITS: Final = (
     (Feature.INPUTS, NEEDS_INPUTS),
@@ -29,10 +34,16 @@ _FEATURE_BITS: Final = (
     (Feature.DURABLE, NEEDS_DURABLE),
     (Feature.LIMITS, NEEDS_LIMITS),
 )
-_TYPE_MASK: Final = NEEDS_LIMITS - 1
-_BIT_COMBINATIONS: Final = tuple(
-    [inputs | steps for steps in (0, NEEDS_STEPS, NEEDS_STEPS | NEEDS_DURABLE) for inputs in (0, NEEDS_INPUTS)]
+_NAMED_BITS: Final = (
+    *_FEATURE_BITS,
+    (" handed-over", HANDED_OVER),
+    (" route+1", 1 << _ROUTE_SHIFT),
+    (" route+2", 2 << _ROUTE_SHIFT),
 )
+_TYPE_MASK: Final = (1 << _ROUTE_SHIFT) - 1
+_DURABLE: Final = NEEDS_STEPS | NEEDS_DURABLE
+_STEP_BITS: Final = (0, NEEDS_STEPS, _DURABLE, *[_DURABLE | HANDED_OVER | n << _ROUTE_SHIFT for n in range(ROUTES + 1)])
+_BIT_COMBINATIONS: Final = tuple([inputs | steps for steps in _STEP_BITS for inputs in (0, NEEDS_INPUTS)])
 
 
 def type_of(lane: int) -> int:
@@ -40,13 +51,24 @@ def type_of(lane: int) -> int:
     return lane & _TYPE_MASK
 
 
+def route_of(lane: int) -> int:
+    """Return the route of an ordinary lane, or 0 if it has none."""
+    return lane >> _ROUTE_SHIFT & ROUTES
+
+
+def handover_bits(route: int) -> int:
+    """Return the bits that a handover adds to a task's lane."""
+    return HANDED_OVER | route << _ROUTE_SHIFT
+
+
 def lanes_of(type_: int) -> list[int]:
     """Return all possible lanes of a task type."""
     return [type_ | bits for bits in _BIT_COMBINATIONS]
 
 
-def claimable_lanes(types: Iterable[int], features: Collection[str]) -> set[int]:
-    """Return the lanes from which a worker with these task types and features can claim."""
+@lru_cache(maxsize=64)
+def claimable_lanes(types: tuple[int, ...], features: frozenset[str]) -> set[int]:
+    """Return the lanes that a worker with these task types and features can run. Never modify the shared result."""
     missing = sum([bit for feature, bit in _FEATURE_BITS if feature not in features])
     return {type_ | bits for type_ in types for bits in _BIT_COMBINATIONS if not bits & missing}
 
@@ -58,9 +80,9 @@ def required_features(lane: int) -> list[Feature]:
 
 def format_name(lane: int, type_name: str) -> str:
     """Return a lane's name, such as ``" steps resize"`` for the type ``resize`` with the feature ``" steps"``."""
-    return (
-        "".join([f"{feature} " for feature in required_features(lane)]) + type_name if lane > _TYPE_MASK else type_name
-    )
+    if lane <= _TYPE_MASK:
+        return type_name
+    return "".join([f"{name} " for name, bit in _NAMED_BITS if lane & bit]) + type_name
 
 
 def parse_name(name: str) -> tuple[str, int]:
@@ -70,7 +92,7 @@ def parse_name(name: str) -> tuple[str, int]:
     """
     bits = 0
     if name.startswith(" "):
-        for feature, bit in _FEATURE_BITS:
+        for feature, bit in _NAMED_BITS:
             remainder = name.removeprefix(f"{feature} ")
             if remainder != name:
                 name, bits = remainder, bits | bit

@@ -84,7 +84,7 @@ class BatchLanes:
             lane: rule
             for name, rule in session.batches.items()
             if name in types.numbers
-            for lane in feature_queues.claimable_lanes([types.numbers[name]], session.features)
+            for lane in feature_queues.claimable_lanes((types.numbers[name],), session.features)
         }
 
     def next_batches(self, queues: Iterable[int], gates: Gates) -> Iterator[Batch]:

@@ -45,8 +45,9 @@ def find_blockers(txn: ReadTxn, task: Task, now_ms: int, workers: Workers | None
         blockers.append(capacity)
     _queue, lane = inputs.queue_and_lane(txn, task)
     names = find_name(txn, keys.KIND_QUEUE, task.queue), find_name(txn, keys.KIND_TYPE, task.type)
-    features = _features_of(txn, lane)
-    if workers is not None and (blocker := workers.find_blocker(*names, features)) is not None:
+    base = find_base_lane(txn, lane)
+    features = [*required_features(base), *([Feature.LIMITS] if lane & NEEDS_LIMITS else [])]
+    if workers is not None and (blocker := workers.find_blocker(*names, features, base)) is not None:
         return [*blockers, blocker]
     key_blocker = _find_key_blocker(txn, task, settings, now_ms)
     if key_blocker is not None and not isinstance(key_blocker, kinds.BehindSameKey):
@@ -120,11 +121,12 @@ def find_limit_wait(txn: ReadTxn, task: Task, now_ms: int) -> kinds.LimitWait | 
     )
 
 
-def _features_of(txn: ReadTxn, lane: int) -> list[Feature]:
+def find_base_lane(txn: ReadTxn, lane: int) -> int:
+    """Return the ordinary lane of a gated lane, or an ordinary lane itself."""
     if not lane & NEEDS_LIMITS:
-        return required_features(lane)
+        return lane
     [base] = [gated.base for gated in read_lanes(txn) if gated.number == lane]
-    return [*required_features(base), Feature.LIMITS]
+    return base
 
 
 def check_queue(txn: ReadTxn, queue: int, settings: QueueSettings, now_ms: int) -> int | kinds.QueueBlocker:

@@ -11,6 +11,7 @@ from tq.auth.permissions import QueueScope
 from tq.model import cbor
 from tq.model.batches import BatchRule
 from tq.model.enums import Feature
+from tq.statemachine.attempts.fallback import FallbackIndex
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.blockers.kinds import NoWorker, WorkerBlocker, WorkersDraining, WorkersOutdated
 from tq.statemachine.queues.interning import find_name
@@ -35,12 +36,15 @@ class Workers:
     _txn: ReadTxn
     _reports_draining: Callable[[bytes], bool] = lambda _session: False
     _declared_queue: Callable[[str], str | None] = lambda _type: None
+    _fallbacks: FallbackIndex | None = None
 
-    def find_blocker(self, queue: str, type_: str, features: list[Feature]) -> WorkerBlocker | None:
+    def find_blocker(self, queue: str, type_: str, features: list[Feature], lane: int) -> WorkerBlocker | None:
         """Return why no worker will claim a task that requires ``features``, or None if one will."""
         has_session = False
         draining: list[str] = []
         for session in _read_sessions(self._txn, queue, type_):
+            if self._fallbacks is not None and not self._fallbacks.may_claim(session.id, queue, type_, lane):
+                continue
             has_session = True
             if not session.features.issuperset(features):
                 continue
@@ -53,6 +57,10 @@ class Workers:
         return (
             WorkersOutdated(features) if has_session else NoWorker(None if declared_queue == queue else declared_queue)
         )
+
+    def is_reserved(self, queue: str, type_: str, lane: int) -> bool:
+        """Return whether the tasks of an ordinary lane go to a fallback worker."""
+        return self._fallbacks is not None and self._fallbacks.is_reserved(queue, type_, lane)
 
     def lack_type(self, queue: str, type_: str, scope: QueueScope) -> bool:
         """Return whether workers of the queues in ``scope`` are connected, but none runs this type from this queue."""
@@ -89,7 +97,11 @@ def find_queue_sessions(txn: ReadTxn, queue: int) -> Iterator[bytes]:
 def find_batch_rules(txn: ReadTxn, queue: str, type_: str, features: list[Feature]) -> set[BatchRule | None]:
     """Return the rules of the sessions that can run a task. None stands for a session that takes single tasks."""
     sessions = _read_sessions(txn, queue, type_)
-    return {session.batches.get(type_) for session in sessions if session.features.issuperset(features)}
+    return {
+        session.batches.get(type_)
+        for session in sessions
+        if session.features.issuperset(features) and not session.is_fallback
+    }
 
 
 def _read_sessions(txn: ReadTxn, queue: str, type_: str) -> Iterator[Session]:

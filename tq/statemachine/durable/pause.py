@@ -2,7 +2,8 @@
 
 A paused task is ``waiting`` with reason DIVERGED. Like a suspended task, it holds no lease or slot, keeps its unique
 key and its order key, and can be cancelled or reach its deadline. It is tried again automatically with backoff, because
-fixed code may have been deployed. A run that diverges is not counted as an attempt.
+fixed code may have been deployed. A run that diverges is not counted as an attempt. A task that a fallback worker can
+try is handed over instead (``handover.py``).
 
 Each try of a task that a *bug* has paused can repeat a step's effects. Such a task is therefore tried again only after
 a worker for its type has started or stopped. Its timer merely checks for that, in case ``on_workers_changed`` has not
@@ -33,8 +34,9 @@ from tq.model.divergence import ACTIONS_WITH_CALL, Action, Divergence, encode_re
 from tq.model.enums import EventKind, Outcome, Reason, State
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
+from tq.statemachine.attempts.feature_queues import NEEDS_STEPS
 from tq.statemachine.commands import Op, Resolve, Timer
-from tq.statemachine.durable import pause_record, step_log
+from tq.statemachine.durable import handover, pause_record, step_log
 from tq.statemachine.durable.pause_record import Pause
 from tq.statemachine.log_formats import BUG_PAUSE_FORMAT
 from tq.statemachine.table_scan import scan
@@ -59,17 +61,24 @@ def can_pause(ctx: ApplyContext, task: Task, body: list[Any]) -> bool:
 
 def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
     """Pause a running task, and schedule its next try. ``body`` has the fields of the worker's ``Divergence``."""
-    previous = pause_record.read(ctx.txn, task.id)
+    previous, divergence = pause_record.read(ctx.txn, task.id), Divergence(*body)
+    header = step_log.read_header(ctx.txn, task)
+    if previous is not None and header.handovers and task.session in ctx.fallbacks.workers and divergence.is_mismatch:
+        body = previous.body  # An operator would resolve the mismatch with the current code, so keep showing that.
+    if divergence.is_mismatch and (previous is None or previous.deferred is None) and handover.hand_over(ctx, task):
+        if previous is not None:
+            pause_record.write(ctx, task, previous._replace(fence=task.fence, body=body, workers=None))
+        return
+    # From now on, only workers that support durable tasks may claim this task.
+    step_log.set_handovers(ctx.txn, task, *((0, 0) if divergence.is_mismatch else (header.handovers, header.route)))
     if previous is None:
         history.record(ctx, task, history.PAUSED, Outcome.PAUSE, None)
         pause = Pause(task.fence, tries=1, since_ms=ctx.time_ms, body=body)
     else:  # Only the first pause is added to the attempt history. Automatic retries would push out the real attempts.
         pause = Pause(task.fence, tries=previous.tries + 1, since_ms=previous.since_ms, body=body)
     if ctx.state_format >= BUG_PAUSE_FORMAT and _is_bug(ctx, task, pause.divergence):
-        pause = pause._replace(workers=_hash_workers(ctx, task.type))
+        pause = pause._replace(workers=_hash_workers(ctx, *_lane_of(ctx, task)))
     pause_record.write(ctx, task, pause)
-    # From now on, only workers that support durable tasks may claim this task.
-    step_log.mark_durable(ctx.txn, task)
     task.attempt -= 1
     task.crashes = 0  # This run ended without a crash.
     to_suspended(ctx, task, ctx.time_ms + _backoff_ms(task, pause), Reason.DIVERGED)
@@ -93,7 +102,7 @@ def on_wake_timer(ctx: ApplyContext, task: Task) -> None:
     if not pause_record.is_paused(task):
         resume(ctx, task)
     elif (pause := pause_record.read(ctx.txn, task.id)) is None or _may_try(
-        pause, partial(_hash_workers, ctx, task.type)
+        pause, lambda: _hash_workers(ctx, *_lane_of(ctx, task))
     ):
         # ``Event.DEPENDENCY`` is the state transition for a task whose wait has ended.
         to_pending(ctx, task, Event.DEPENDENCY)
@@ -113,7 +122,7 @@ def on_workers_changed(ctx: ApplyContext) -> None:
         pause = pause_record.read(ctx.txn, key[keys.PAUSE_ID])
         if pause is not None and pause.workers is not None:
             task = must_load(ctx, key[keys.PAUSE_ID])
-            if pause_record.is_paused(task) and _may_try(pause, partial(hash_workers, task.type)):
+            if pause_record.is_paused(task) and _may_try(pause, partial(hash_workers, *_lane_of(ctx, task))):
                 to_pending(ctx, task, Event.DEPENDENCY)
 
 
@@ -126,17 +135,24 @@ def _may_try(pause: Pause, hash_workers: Callable[[], bytes]) -> bool:
     return pause.workers is None or hash_workers() not in (pause.workers, b"")
 
 
-def _hash_workers(ctx: ApplyContext, type_number: int) -> bytes:
-    """Return a hash of the open sessions that can run tasks of this type, or nothing if there is none."""
-    task_type = ctx.types.names[type_number]
-    ids = sorted([session.id for session in ctx.sessions.values() if task_type in session.types])
+def _lane_of(ctx: ApplyContext, task: Task) -> tuple[str, str, int]:
+    """Return the names of a paused task's queue and type, and the bits of its lane that select its workers."""
+    bits = NEEDS_STEPS | step_log.read_header(ctx.txn, task).lane_bits
+    return ctx.queues.names[task.queue], ctx.types.names[task.type], bits
+
+
+def _hash_workers(ctx: ApplyContext, queue: str, task_type: str, lane: int) -> bytes:
+    """Return a hash of the open sessions that can run such a task, or nothing if there is none."""
+    sessions = (session for session in ctx.sessions.values() if task_type in session.types)
+    ids = sorted([one.id for one in sessions if ctx.fallbacks.may_claim(one.id, queue, task_type, lane)])
     return blake2b(b"".join(ids), digest_size=8).digest() if ids else b""
 
 
 def is_repeat(ctx: ApplyContext, task: Task, fence: int, body: list[Any]) -> bool:
     """Return whether a report repeats the stored pause. A worker resends its report if it gets no response."""
     pause = pause_record.read(ctx.txn, task.id)
-    return pause is not None and (pause.fence, pause.body) == (fence, body)
+    # The record does not have the body of a fallback worker's report.
+    return pause is not None and pause.fence == fence and (pause.body == body or bool(ctx.fallbacks.workers))
 
 
 def resolve(ctx: ApplyContext, command: Resolve) -> object:

@@ -46,6 +46,7 @@ from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import values
 from tq.statemachine.attempts.default_policy import encode_in_format
+from tq.statemachine.attempts.feature_queues import handover_bits
 from tq.statemachine.commands import StepsAppend
 from tq.statemachine.durable import awaited_children, history_reserve, mailbox, pause_record, references
 from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
@@ -86,6 +87,9 @@ class Header(NamedTuple):
         is_durable: Whether only workers with ``Feature.DURABLE`` can run the task.
         held_until_ms: The log time before which compensation must not start, because a step may still be running.
         starts: The start records. They are counted only once the step log would otherwise be full.
+        handovers: How often the task has been handed over since its last record (``handover.py``), or 0 if it belongs
+            to the regular workers.
+        route: The fallback workers for which a handed-over task is meant, or 0 for all.
     """
 
     record_count: int = 0
@@ -98,6 +102,13 @@ class Header(NamedTuple):
     is_durable: bool = False
     held_until_ms: int = 0
     starts: StartRecords | None = None
+    handovers: int = 0
+    route: int = 0
+
+    @property
+    def lane_bits(self) -> int:
+        """The bits that select the workers of a handed-over task, or 0."""
+        return handover_bits(self.route) if self.handovers else 0
 
     @property
     def has_successor(self) -> bool:
@@ -118,8 +129,8 @@ class Header(NamedTuple):
 
 
 _HEADER: Final = struct.Struct(">IQHQI?16s")
-_DURABLE_MARK: Final = b"\x01"  # Follows the other fields, so that other headers keep the bytes of format 4.
-_HELD: Final = struct.Struct(">?Q")  # Replaces the mark if compensation has been held.
+# A byte of marks follows, unless it is 0. From its lowest bit, it has ``is_durable``, ``route`` and ``handovers``.
+_HELD: Final = struct.Struct(">BQ")  # Replaces that byte if compensation has been held.
 _STARTS: Final = struct.Struct(">II")  # Follows ``_HELD``.
 _PAGE_ROWS: Final = 4  # Small, because each row can be large.
 # What copying or deleting one record costs against an entry's read budget.
@@ -182,6 +193,8 @@ def _append_step(
     # Older workers cannot replay some kinds of records (`is_durable_row`). After the first such record, `is_durable`
     # restricts the task to newer workers.
     is_durable = header.is_durable or (False if ctx.format < replay_only.DURABLE_FORMAT else is_durable_row(record))
+    if header.handovers and task.session in ctx.fallbacks.workers:
+        grown = grown._replace(handovers=1, route=header.route)
     write_header(txn, id, grown if is_durable == grown.is_durable else grown._replace(is_durable=is_durable))
     # The new step shows that the task has got past any divergence that had paused it.
     if header.is_durable:
@@ -308,28 +321,30 @@ def read_header_of(txn: ReadTxn, id: bytes) -> Header:
     later = raw[_HEADER.size :]
     held_until_ms = int.from_bytes(later[1 : _HELD.size], "big")
     starts = StartRecords(*_STARTS.unpack_from(later, _HELD.size)) if len(later) > _HELD.size else None
-    return Header._make((*_HEADER.unpack_from(raw), later[:1] == _DURABLE_MARK, held_until_ms, starts))
+    marks = later[0] if later else 0
+    return Header._make((*_HEADER.unpack_from(raw), marks & 1 == 1, held_until_ms, starts, marks >> 3, marks >> 1 & 3))
 
 
 def write_header(txn: Txn, id: bytes, header: Header) -> None:
     """Store the summary of the step log of task ``id``.
 
-    The last three fields were added later. They are stored only if they are set, so that all other summaries keep the
+    The last five fields were added later. They are stored only if they are set, so that all other summaries keep the
     bytes that older versions wrote.
     """
-    *fields, is_durable, held_until_ms, _starts = header
-    later = _HELD.pack(is_durable, held_until_ms) if held_until_ms else _DURABLE_MARK * header.is_durable
+    *fields, _is_durable, held_until_ms, _starts, _handovers, _route = header
+    marks = header.handovers << 3 | header.route << 1 | header.is_durable
+    later = _HELD.pack(marks, held_until_ms) if held_until_ms else marks.to_bytes() if marks else b""
     if header.starts is not None:
-        later = _HELD.pack(is_durable, held_until_ms) + _STARTS.pack(*header.starts)
+        later = _HELD.pack(marks, held_until_ms) + _STARTS.pack(*header.starts)
     txn.put(Table.HISTORY, keys.step_log_head(id), _HEADER.pack(*fields) + later)
 
 
-def mark_durable(txn: Txn, task: t.Task) -> None:
-    """Restrict a running task to workers that support the newer kinds of step records (``Feature.DURABLE``).
+def set_handovers(txn: Txn, task: t.Task, handovers: int, route: int = 0) -> None:
+    """Choose the workers of a task that has diverged, and restrict it to those with ``Feature.DURABLE``.
 
-    The mark is stored in the summary of the step log, so the task must already have step records.
+    Both determine the task's lane, so the task must not be pending. It must already have step records.
     """
-    write_header(txn, task.id, read_header(txn, task)._replace(is_durable=True))
+    write_header(txn, task.id, read_header(txn, task)._replace(is_durable=True, handovers=handovers, route=route))
 
 
 def read(txn: ReadTxn, id: bytes, cursor: bytes) -> tuple[list[Row] | None, bytes | None]:

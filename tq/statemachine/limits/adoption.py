@@ -32,8 +32,15 @@ def adopt(ctx: ApplyContext, task: Task, adopted: list[list[Any]]) -> bool:
     Raises a ``TqError`` if they are invalid.
     """
     key_fields: dict[str, Any] = {}
-    if options := ctx.manifests.options_of_session(task.session, ctx.types.names[task.type]):
-        added_keys = {_KEY_OPTIONS[name]: key for name, key, _cost in adopted if name in _KEY_OPTIONS}
+    type_ = ctx.types.names[task.type]
+    options = ctx.manifests.options_of_session(task.session, type_)
+    added_keys = {_KEY_OPTIONS[name]: key for name, key, _cost in adopted if name in _KEY_OPTIONS}
+    if added_keys and task.session in ctx.fallbacks.workers:  # It has no manifest, so the published values apply.
+        version = ctx.manifests.find(type_, ctx.queues.names[task.queue])
+        options = None if version is None else version.options.get(type_)
+        if options is None or any(getattr(options.spec, option) is None for option in added_keys):
+            return False
+    if options:
         key_fields = {option: options.with_value(option, key) for option, key in added_keys.items()}
         adopted = [[name, key, cost] for name, key, cost in adopted if name not in _KEY_OPTIONS]
     added = check_uses("limits", adopted)

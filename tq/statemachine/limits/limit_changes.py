@@ -35,6 +35,9 @@ def declare(ctx: ApplyContext, command: LimitsDeclare) -> TqError | None:
         if command.session == SUBMITTER and len(command.declarations) == 1 and not is_old_format:
             return _offer(ctx, *command.declarations[0])
         return SessionLost("cannot declare limits: the worker session has ended. Open a new session")
+    if command.session in ctx.fallbacks.workers:  # Its tasks need their limits, but it must not change any.
+        undefined = [row for row in command.declarations if limit_id(row[0]) not in ctx.named_limits.definitions]
+        return next(filter(None, (_offer(ctx, *row) for row in undefined)), None)
     values: dict[str, tuple[str, str]] = {}
     try:
         for name, kind, text in command.declarations:

@@ -52,6 +52,7 @@ def declare(ctx: ApplyContext, command: ManifestDeclare) -> TqError | None:
     ctx.txn.put(Table.KEYS, keys.manifest_of_session(session.id), digest)
     if has_new_queue:
         _supersede(ctx)
+        ctx.refresh_fallbacks()
     return None
 
 

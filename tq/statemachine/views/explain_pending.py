@@ -9,11 +9,12 @@ from tq.model.enums import Feature
 from tq.model.explain_facts import LimitFacts, WireFacts
 from tq.model.named_limits import LimitKind
 from tq.statemachine.blockers import kinds
-from tq.statemachine.blockers.find import find_blockers, find_busy_limit
+from tq.statemachine.blockers.find import find_base_lane, find_blockers, find_busy_limit
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.duration_format import format_duration
 from tq.statemachine.queues.queue_settings import Pause
 from tq.statemachine.tasks.task import Task
+from tq.statemachine.workflows import inputs
 from tq.store.txn import ReadTxn
 from tq.util.quantities import pluralize
 
@@ -34,6 +35,9 @@ def explain_pending(
         facts["has_worker"] = not any(isinstance(blocker, kinds.WorkerBlocker) for blocker in blockers)
     # The most important blocker comes last, so that its facts replace those of the others.
     clauses = [_describe(blocker, now_ms, facts, scope) for blocker in reversed(blockers)]
+    lane = find_base_lane(txn, inputs.queue_and_lane(txn, task)[1])
+    if workers is not None and workers.is_reserved(facts["queue"], facts["type"], lane):
+        return f"pending for a fallback worker, because the current code cannot run it: {clauses[-1]}"
     if not isinstance(first := blockers[0], (kinds.Queued, kinds.BehindSameKey)):
         return f"pending: {clauses[-1]}"
     if (busy := find_busy_limit(txn, task, first, now_ms)) is None:

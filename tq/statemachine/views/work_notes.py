@@ -18,6 +18,7 @@ from tq.model.enums import State
 from tq.model.explain_facts import is_argument_error
 from tq.model.notices import NOTICE_QUEUE
 from tq.model.task_spec import parse
+from tq.statemachine.attempts.feature_queues import NEEDS_STEPS
 from tq.statemachine.commands import Timer
 from tq.statemachine.schedules import crons
 from tq.statemachine.table_scan import scan
@@ -64,6 +65,7 @@ class _Coverage:
     def __init__(self, machine: StateMachine, scope: QueueScope) -> None:
         self._sessions = [one for one in machine.list_sessions() if any(queue in scope for queue in one.queues)]
         self._renamed_hooks = set(chain.from_iterable(machine.hooks.orphaned.values()))
+        self._fallbacks = machine.fallbacks
         self._is_served: dict[tuple[str, str], bool] = {}
 
     def lacks(self, queue: str, type_: str) -> bool:
@@ -71,7 +73,12 @@ class _Coverage:
         if not self._sessions or type_ in self._renamed_hooks:
             return False
         if (queue, type_) not in self._is_served:
-            self._is_served[queue, type_] = any(queue in one.queues and type_ in one.types for one in self._sessions)
+            self._is_served[queue, type_] = any(
+                queue in one.queues
+                and type_ in one.types
+                and self._fallbacks.may_claim(one.id, queue, type_, NEEDS_STEPS)
+                for one in self._sessions
+            )
         return not self._is_served[queue, type_]
 
 

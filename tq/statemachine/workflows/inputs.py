@@ -118,7 +118,7 @@ def queue_and_lane(txn: ReadTxn, task: Task) -> tuple[int, int]:
     has_continued = task.flags & t.HAS_EXTENDED_OPTIONS and txn.get(Table.KEYS, keys.original_content(task.id))
     # `is_durable` means that the step history has records that only newer workers can replay.
     if header.is_durable or has_continued:
-        lane |= NEEDS_STEPS | NEEDS_DURABLE
+        lane |= NEEDS_STEPS | NEEDS_DURABLE | header.lane_bits
     elif header.record_count:
         lane |= NEEDS_STEPS
     return task.queue, lane

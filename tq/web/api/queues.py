@@ -107,11 +107,14 @@ async def get_scale(
 ) -> Scale:
     """Return the backlog of the given queues, for autoscaling.
 
-    You can repeat ``queue``.
+    You can repeat ``queue``. The tasks of fallback workers are not counted.
     """
     selected = [info for info in await context.client.queues() if info.name in queue]
     counts = [(info, info.pending_total - info.blocked) for info in selected]
-    ready = sum(info.ready_calls or count for info, count in counts)
-    running = sum(info.running_calls or info.running for info in selected)
-    oldest_s = max((info.oldest_ready_age for info, count in counts if count), default=0.0)
+    own = [(info, max(0, (info.ready_calls or count) - info.more.get("fallback_ready", 0))) for info, count in counts]
+    ready = sum(count for _info, count in own)
+    running = sum(
+        max(0, (info.running_calls or info.running) - info.more.get("fallback_running", 0)) for info in selected
+    )
+    oldest_s = max((info.oldest_ready_age for info, count in own if count), default=0.0)
     return Scale(ready + running, ready, running, oldest_s, sum(info.pending_total - count for info, count in counts))

@@ -3,6 +3,9 @@
 {{- if not $.Values.monitoring.prometheusUrl }}
 {{- fail (printf "workers.%s.autoscaling reads the backlog from Prometheus. Set monitoring.prometheusUrl." $name) }}
 {{- end }}
+{{- if $worker.fallback }}
+{{- fail (printf "workers.%s is a fallback worker, and autoscaling does not count its tasks. Set `replicas` instead." $name) }}
+{{- end }}
 {{- $minimum := int (dig "minReplicas" 1 .) }}
 {{- if gt $minimum (int .maxReplicas) }}
 {{- fail (printf "workers.%s.autoscaling.minReplicas (%d) must not exceed maxReplicas (%d)." $name $minimum (int .maxReplicas)) }}
@@ -29,6 +32,7 @@ spec:
           {{ replace "%s" "pending" $count }}
           - {{ replace "%s" "blocked" $count }}
           + {{ replace "%s" "running" $count }}
+          - {{ replace "%s" "fallback" $count }}
         threshold: {{ .backlogPerWorker | default (dig "concurrency" 4 $worker) | int | quote }}
         ignoreNullValues: "false" # without a leader, the backlog is unknown rather than 0
 {{- end }}

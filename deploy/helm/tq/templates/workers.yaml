@@ -46,6 +46,9 @@ spec:
         {{- with $worker.queues }}
         - {{ printf "--queues=%s" (join "," .) | quote }}
         {{- end }}
+        {{- if $worker.fallback }}
+        - --fallback
+        {{- end }}
         {{- range $worker.args }}
         - {{ quote . }}
         {{- end }}

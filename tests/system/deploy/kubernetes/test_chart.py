@@ -149,6 +149,12 @@ def test_pod_template_is_merged_into_each_workload() -> None:
         assert "livenessProbe" not in container
 
 
+def test_fallback_worker_receives_the_option() -> None:
+    worker = {"image": "shop:1", "app": "shop", "fallback": True}
+    (container,) = render({"workers": {"kept": worker}})["Deployment kept"]["spec"]["template"]["spec"]["containers"]
+    assert container["args"][-1] == "--fallback"
+
+
 def test_command_receives_the_workers_options() -> None:
     variable = {"name": "TQ_BROKERS", "valueFrom": {"secretKeyRef": {"name": "site", "key": "brokers"}}}
     template = {"spec": {"containers": [{"name": "worker", "env": [variable]}]}}

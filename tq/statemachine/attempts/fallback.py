@@ -1,0 +1,148 @@
+"""Divides the lanes between regular workers and *fallback workers*, which run another release of the app.
+
+No version identifies code. A replay decides whether code fits a task, and the operator states which worker is the
+exception. A fallback worker claims only these tasks:
+
+- Those that were *handed over*, because the current code could not replay them (``durable/handover.py``). They have
+  their own lanes, from which regular workers claim only while no fallback worker has the type and the queue. No task
+  is therefore moved when a worker connects or leaves.
+- Those of the types that the current code has *withdrawn*. No regular session has such a type, and the manifests show
+  that a deploy has removed it. An outage of the regular workers therefore withdraws nothing.
+
+Two fallback workers can run different releases. A task that one of them cannot replay therefore gets a *route*, which
+leads to the next one in the order of the session IDs. Beyond ``ROUTES`` workers, several share a route.
+
+A deploy that keeps no type at all looks like an outage of an app that shares its queue with another app. A fallback
+worker then takes only the tasks that already have steps, so it starts no task that the current code might run.
+
+A fallback session has no manifest, schedules, hooks or batch rules, and only offers its limits
+(``limits/limit_changes.py``). It therefore neither changes nor retires a declaration.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Mapping
+from itertools import chain
+from typing import Final
+
+import attrs
+
+from tq.statemachine.attempts.feature_queues import HANDED_OVER, NEEDS_LIMITS, NEEDS_STEPS, ROUTES, route_of, type_of
+from tq.statemachine.attempts.ready_index import ReadyIndex
+from tq.statemachine.attempts.session_state import Session
+from tq.statemachine.limits.gated_lanes import LaneIndex
+from tq.statemachine.manifests.manifest_index import ManifestIndex
+from tq.statemachine.queues.interning import NameTable
+
+HANDOVERS_MAX: Final = 8
+"""The number of consecutive handovers after which a task pauses."""
+
+
+@attrs.frozen
+class FallbackWorker:
+    """The task types and queues of a fallback session.
+
+    Attributes:
+        withdrawn: The types that the current code lacks.
+        maybe_withdrawn: The types that only a deploy that kept no type can have removed.
+    """
+
+    types: frozenset[str]
+    queues: frozenset[str]
+    withdrawn: frozenset[str]
+    maybe_withdrawn: frozenset[str]
+
+    def serves(self, queue: str, type_: str) -> bool:
+        return queue in self.queues and type_ in self.types
+
+
+class FallbackIndex:
+    """The open fallback sessions, as a cache of the sessions and manifests.
+
+    Attributes:
+        workers: The fallback workers by session. A change replaces the dictionary, so the leader can detect it.
+    """
+
+    def __init__(self, queues: NameTable, types: NameTable, ready_index: ReadyIndex, gated_lanes: LaneIndex) -> None:
+        self.workers: dict[bytes, FallbackWorker] = {}
+        self._queues = queues
+        self._types = types
+        self._ready_index = ready_index
+        self._gated_lanes = gated_lanes
+
+    def refresh(self, sessions: Mapping[bytes, Session], manifests: ManifestIndex) -> None:
+        """Recompute the index after a session or a manifest has changed."""
+        fallbacks = [session for session in sessions.values() if session.is_fallback]
+        regular = [session for session in sessions.values() if not session.is_fallback] if fallbacks else []
+        current_types = set[str]().union(*[session.types for session in regular])
+        workers = {session.id: _describe(session, current_types, manifests) for session in fallbacks}
+        if workers != self.workers:
+            self.workers = workers
+
+    def list_serving(self, queue: str, type_: str) -> list[bytes]:
+        """Return the fallback sessions that have this queue and task type, in the order that defines their routes."""
+        return sorted([id for id, worker in self.workers.items() if worker.serves(queue, type_)])
+
+    def choose_route(self, session: bytes, queue: str, type_: str, handovers: int) -> int | None:
+        """Return the route of a task that a session could not replay, or None if no fallback worker is left to try."""
+        serving = self.list_serving(queue, type_)
+        if session not in serving:
+            return 0 if serving and handovers < HANDOVERS_MAX else None
+        if max(1, handovers) >= min(len(serving), HANDOVERS_MAX):
+            return None
+        return (serving.index(session) + 1) % min(len(serving), ROUTES) + 1
+
+    def may_claim(self, session: bytes, queue: str, type_: str, lane: int) -> bool:
+        """Return whether a session that has a lane's type and features may claim from it."""
+        worker = self.workers.get(session)
+        if worker is None:
+            return not (lane & HANDED_OVER and self.list_serving(queue, type_))
+        if route := route_of(lane):
+            serving = self.list_serving(queue, type_)
+            return session in serving[(route - 1) % (len(serving) or 1) :: ROUTES]
+        if lane & HANDED_OVER or type_ in worker.withdrawn:
+            return True
+        return bool(lane & NEEDS_STEPS) and type_ in worker.maybe_withdrawn
+
+    def is_reserved(self, queue: str, type_: str, lane: int) -> bool:
+        """Return whether a lane's tasks go to a fallback worker."""
+        return any(
+            worker.serves(queue, type_) and self.may_claim(id, queue, type_, lane)
+            for id, worker in self.workers.items()
+        )
+
+    def select_lanes(self, session: bytes, queues: Iterable[int], lanes: Container[int]) -> set[int]:
+        """Return those of a session's ordinary ``lanes`` that have tasks for it in one of these queues.
+
+        A claim uses one set of lanes for all its queues. If a fallback worker serves only some of them, a regular
+        worker can therefore receive one of its tasks, which is then handed over again.
+        """
+        selected: set[int] = set()
+        for queue in queues:
+            ordinary = (lane for lane in self._ready_index.lanes_by_queue.get(queue, ()) if not lane & NEEDS_LIMITS)
+            bases = (lane.base for lane in self._gated_lanes.by_queue.get(queue, {}).values())
+            name = self._queues.names[queue]
+            selected.update(
+                lane
+                for lane in chain(ordinary, bases)
+                if lane in lanes and self.may_claim(session, name, self._types.names[type_of(lane)], lane)
+            )
+        return selected
+
+
+def _describe(session: Session, current_types: set[str], manifests: ManifestIndex) -> FallbackWorker:
+    types = frozenset(session.types) - session.features
+    versions = [version for version in manifests.versions.values() if not types.isdisjoint(version.declared)]
+    # A version that a deploy has replaced keeps only the types that its successor lacks.
+    current = [version for version in versions if len(version.tasks) == len(version.declared)]
+    absent = types - current_types
+    withdrawn = absent.difference(*[version.declared for version in current]) if versions else frozenset()
+    served_queues = {queue for version in manifests.versions.values() for queue in version.queues}
+    maybe_withdrawn = {
+        type_
+        for version in current
+        if current_types.isdisjoint(version.declared) and version.declared.keys() == types
+        for type_, task in version.declared.items()
+        if task.queue in served_queues
+    }
+    return FallbackWorker(types, frozenset(session.queues), withdrawn, frozenset(maybe_withdrawn))

@@ -1,0 +1,68 @@
+"""Hands a task that the current code cannot replay over to the fallback workers (``attempts/fallback.py``).
+
+A handover is not a pause: it has no pause record and no backoff, and needs no operator. It is counted in the summary of
+the step log, which selects the task's lane. The task stays handed over until it pauses at a mismatch, a regular worker
+extends its history, or it continues as new.
+"""
+
+from __future__ import annotations
+
+from tq import limits
+from tq.model.enums import Outcome, Reason
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.attempts import history
+from tq.statemachine.commands import Timer
+from tq.statemachine.durable import pause_record, step_log
+from tq.statemachine.tasks.task import Task
+from tq.statemachine.tasks.transitions import must_load, to_suspended
+from tq.statemachine.workflows.dependencies import resume
+from tq.store import keys
+from tq.store.tables import Table
+
+
+def hand_over(ctx: ApplyContext, task: Task) -> bool:
+    """Make a running task pending for a fallback worker, without counting its attempt. Return False if none is left."""
+    handovers = step_log.read_header(ctx.txn, task).handovers
+    route = ctx.fallbacks.choose_route(task.session, *_names_of(ctx, task), handovers)
+    if route is None:
+        return False
+    # Repeated handovers would push the real attempts out of the attempt history.
+    if not handovers and pause_record.read(ctx.txn, task.id) is None:
+        history.record(ctx, task, history.PAUSED, Outcome.PAUSE, None)
+    step_log.set_handovers(ctx.txn, task, max(handovers, bool(route)) + 1, route)
+    task.attempt -= 1
+    task.crashes = 0  # This run ended without a crash.
+    to_suspended(ctx, task, None, Reason.DIVERGED)
+    resume(ctx, task)
+    return True
+
+
+def on_fallback_connected(ctx: ApplyContext) -> None:
+    """Begin to hand over the tasks that have already paused."""
+    _continue_at(ctx, bytes(limits.ID_BYTES))
+
+
+def hand_over_paused(ctx: ApplyContext, first_id: bytes) -> None:
+    """Hand over the next slice of the paused tasks, which begins at ``first_id``."""
+    slice_size = limits.ADVANCE_SLICE_TASKS
+    rows = ctx.txn.scan(Table.KEYS, keys.pause(first_id), keys.prefix_end(keys.pause()), slice_size + 1)
+    ids = [key[keys.PAUSE_ID] for key, _value in rows]
+    for id in ids[:slice_size]:
+        ctx.add_cost(step_log.RECORD_COST_BYTES)
+        task, pause = must_load(ctx, id), pause_record.read(ctx.txn, id)
+        # A try that is pending or running hands the task over by itself.
+        is_waiting = pause is not None and pause.divergence.is_mismatch and pause_record.is_paused(task)
+        if is_waiting and ctx.fallbacks.list_serving(*_names_of(ctx, task)):
+            pause_record.clear(ctx, task)
+            step_log.set_handovers(ctx.txn, task, 1)
+            resume(ctx, task)
+    if len(ids) > slice_size:
+        _continue_at(ctx, ids[slice_size])
+
+
+def _continue_at(ctx: ApplyContext, first_id: bytes) -> None:
+    ctx.txn.put(Table.TIMERS, keys.timer(Timer.HANDOVER, ctx.time_ms, first_id), b"")
+
+
+def _names_of(ctx: ApplyContext, task: Task) -> tuple[str, str]:
+    return ctx.queues.names[task.queue], ctx.types.names[task.type]
