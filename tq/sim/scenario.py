@@ -38,7 +38,7 @@ from tq.sim.faults import FaultInjector
 from tq.sim.host import Host
 from tq.sim.random import SeededRandom
 from tq.sim.retention import purge_under_faults
-from tq.sim.workload.account_worker import AccountWorker
+from tq.sim.workload.account_worker import AccountWorker, FallbackAccountWorker
 from tq.sim.workload.accounts import AccountOperator, SignalSender, count_incomplete, read_accounts
 from tq.sim.workload.actor import Actor
 from tq.sim.workload.api_keys import READ_ONLY_CLIENT, REVOKED_CLIENT, KeyAdmin, RestrictedClient
@@ -113,7 +113,8 @@ class Scenario:
     def _create_actors(self) -> list[Actor]:
         """Create the simulated clients and workers for the features that the seed selects.
 
-        One seed in two runs durable tasks that receive signals, and the others use named limits. Even seeds use stored
+        One seed in two runs durable tasks that receive signals, and the others use named limits. Half of the former
+        have fallback workers. Even seeds use stored
         values. Odd seeds use batches and completion hooks.
         """
         seed, workload = self.seed, self.workload
@@ -146,6 +147,7 @@ class Scenario:
                 *[SignalSender(workload, f"s{number}") for number in range(2)],
                 *[AccountWorker(workload, f"d{number}") for number in range(2)],
                 AccountOperator(workload, "o2"),
+                *[FallbackAccountWorker(workload, f"f{number}") for number in range(2 if seed % 8 > 4 else 0)],
             ]
         else:
             actors += [

@@ -38,6 +38,7 @@ def continue_as_new(model: Model, task: Task, body: list[Any]) -> None:
     model.references.begin_run(task)
     task.awaited = task.checkpoint = None
     task.step_log, task.undos, task.is_durable = [], {}, False
+    task.handovers = task.route = 0
     task.retained_ids, task.awaited_children = set(), []
     task.attempt = task.crashes = task.snoozes = task.held_until = 0
     model.to_pending(task)

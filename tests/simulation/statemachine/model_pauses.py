@@ -36,6 +36,12 @@ class Pauses:
         if body[0] >= len(task.step_log):
             model.fail(task, "failed")
             return
+        if before is not None and task.handovers and model.fallbacks.is_fallback(task.session):
+            body = before.body
+        if not (before and before.deferred) and model.fallbacks.hand_over(task):
+            task.pause = before and Pause(task.fence, before.tries, body)
+            return
+        task.handovers = task.route = 0
         model.end_lease(task, "paused" if before is None else None)
         task.pause = Pause(task.fence, 1 if before is None else before.tries + 1, body)
         task.attempt, task.crashes, task.is_durable = task.attempt - 1, 0, True

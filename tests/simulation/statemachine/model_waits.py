@@ -84,7 +84,8 @@ class Waits:
 
     def cancel_children(self, task: Task, grace: int) -> None:
         """Cancel a task's children, even if the task was woken and has only diverged or not run since."""
-        if task.awaited is not None and (task.awaited[0] == task.fence or task.pause is not None):
+        has_diverged = task.pause is not None or (task.state is State.PENDING and task.handovers)
+        if task.awaited is not None and (task.awaited[0] == task.fence or has_diverged):
             self.queue_child_cancellations(task, task.awaited[1], grace)
 
     def cancel_if_orphaned(self, id: bytes, since: int, grace: int, owner: bytes | None = None) -> None:

@@ -6,14 +6,17 @@ resolutions and runs in order. ``workload/accounts.py`` has the actors. These ar
     signal      An acknowledged signal is received once, or stays unread if no task had to be started for it. No other
                 signal is received twice, and a rejected one is never received.
     reordered   A signal that was acknowledged before another one was sent is received first.
-    diverged    A paused task does not run until it is resolved, is retried or is due for its automatic try.
+    diverged    A paused task does not run until it is resolved, is retried or is due for its automatic try. This
+                holds until a fallback worker connects.
     resolved    An applied resolution appears once in the step history, and a rejected one never does.
+    fallback    A fallback worker runs only a task that has diverged since it last progressed on a regular worker.
     continued   The runs of a task are numbered consecutively.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 from collections import Counter
 from collections.abc import Container, Iterator
 from typing import Final, Literal
@@ -73,6 +76,10 @@ class Attempt:
     granted: int  # The logical time at which the worker received it
     log_ms: int | None
     has_paused: bool = False
+    is_fallback: bool = False
+    has_diverged: bool = False  # Whether it has sent a pause, which may have been rejected or lost
+    has_stored: bool = False
+    has_continued: bool = False
 
 
 @attrs.frozen
@@ -94,6 +101,7 @@ class AccountHistory:
     signals: list[SentSignal] = attrs.field(factory=list)
     interventions: list[Intervention] = attrs.field(factory=list)
     attempts: list[Attempt] = attrs.field(factory=list)
+    fallback_start: float = math.inf  # The logical time at which a fallback worker first tried to connect
     _time: int = 0
 
     def tick(self) -> int:
@@ -119,6 +127,7 @@ def check_accounts(
     released_keys = {key for id, key in history.keys.items() if id in cancelled_ids}
     yield from _check_order(history, accounts, shared_keys | released_keys)
     yield from _check_pauses(history)
+    yield from _check_handovers(history)
     yield from _check_resolutions(history, accounts)
     for account in accounts:
         runs = [entry for entry in account.ledger if entry.startswith(RUN)]
@@ -153,7 +162,7 @@ def _check_pauses(history: AccountHistory) -> Iterator[Violation]:
     for paused, after in itertools.pairwise(sorted(history.attempts, key=lambda attempt: (attempt.id, attempt.fence))):
         if not paused.has_paused or after.id != paused.id or paused.log_ms is None or after.log_ms is None:
             continue
-        may_have_been_resumed = any(
+        may_have_been_resumed = history.fallback_start < after.granted or any(
             one.start < after.granted and _can_end_pause(one, paused, history.attempts)
             for one in history.interventions
             if one.id == paused.id and one.verdict != "rejected"
@@ -161,6 +170,18 @@ def _check_pauses(history: AccountHistory) -> Iterator[Violation]:
         if not may_have_been_resumed and after.log_ms < paused.log_ms + AUTOMATIC_TRY_MS_MIN:
             message = f"the task paused with fence {paused.fence}, but ran again with fence {after.fence}"
             yield Violation("diverged", paused.id.hex(), message)
+
+
+def _check_handovers(history: AccountHistory) -> Iterator[Violation]:
+    diverged: set[bytes] = set()
+    for attempt in sorted(history.attempts, key=lambda attempt: attempt.fence):
+        if attempt.is_fallback and attempt.id not in diverged:
+            message = f"a fallback worker ran the task with fence {attempt.fence}, although it had not diverged"
+            yield Violation("fallback", attempt.id.hex(), message)
+        if attempt.has_diverged:
+            diverged.add(attempt.id)
+        elif attempt.has_continued or (attempt.has_stored and not attempt.is_fallback):
+            diverged.discard(attempt.id)
 
 
 def _can_end_pause(intervention: Intervention, paused: Attempt, attempts: list[Attempt]) -> bool:

@@ -6,6 +6,7 @@ An account's arguments are the ledger of its earlier runs, and its step history 
 from __future__ import annotations
 
 import json
+import math
 from typing import Any, Final
 
 import attrs
@@ -41,8 +42,10 @@ class _Run(Run):
 class AccountWorker(SessionWorker[_Run]):
     """A worker for accounts."""
 
+    is_fallback = False
+
     def __init__(self, workload: Workload, name: str) -> None:
-        super().__init__(workload, name, [TYPE], [QUEUE], SLOTS)
+        super().__init__(workload, name, [TYPE], [QUEUE], SLOTS, is_fallback=self.is_fallback)
         self._log_ms = 0  # The latest log time in any reply
 
     def on_grants(self, grants: list[GrantRow]) -> None:
@@ -51,7 +54,7 @@ class AccountWorker(SessionWorker[_Run]):
             page = None if grant.step_log is None else StepLogPage.decode(grant.step_log)
             log_ms, rows = (None, []) if page is None else (page.log_ms, page.rows)
             assert page is None or page.cursor is None, "an account's step history fits into its grant"
-            attempt = Attempt(spec.id, fence, self.workload.accounts.tick(), log_ms)
+            attempt = Attempt(spec.id, fence, self.workload.accounts.tick(), log_ms, is_fallback=self.is_fallback)
             self.workload.accounts.attempts.append(attempt)
             number = int(dict(spec.headers).get(RUN_HEADER, 1))
             entries = [_entry_of(row) for _time_ms, row in rows]
@@ -62,7 +65,8 @@ class AccountWorker(SessionWorker[_Run]):
 
     def _choose_request(self, run: _Run) -> None:
         id, is_draining = run.id, self.workload.is_draining
-        if not is_draining and _diverges(run):
+        if not is_draining and self._diverges(run):
+            run.attempt.has_diverged = True
             name = f"{run.number}.{len(run.entries)}"
             self._report(run, Outcome.PAUSE, Divergence(len(run.entries) - 1, name, [name], Cause.BLOCKED).to_body())
         elif len(run.entries) >= ROWS_PER_RUN:
@@ -84,6 +88,11 @@ class AccountWorker(SessionWorker[_Run]):
         else:
             del self.runs[run.fence]  # The lease expires, as after a crash.
 
+    def _diverges(self, run: _Run) -> bool:
+        """Return whether the task pauses with this history. Every try does so in the same way until it is resolved."""
+        is_resolved = bool(run.entries) and run.entries[-1].startswith(RESOLUTION)
+        return bool(run.entries) and not is_resolved and (run.id[0] + run.number + len(run.entries)) % 3 == 0
+
     def _on_peek(self, run: _Run, reply: m.PeekSignalReply) -> None:
         self._log_ms = reply.time_ms
         if reply.signal is not None:
@@ -97,6 +106,7 @@ class AccountWorker(SessionWorker[_Run]):
     def _store(self, run: _Run, row: bytes) -> None:
         def on_reply(reply: m.AppendStepsReply) -> None:
             if isinstance(reply.items[0], int):
+                run.attempt.has_stored = True
                 run.entries.append(_entry_of(row))
                 self._choose_request(run)
             else:
@@ -109,15 +119,29 @@ class AccountWorker(SessionWorker[_Run]):
         def on_reply(reply: m.ResultReply) -> None:
             is_accepted = reply.items[0] in (ReportOutcome.APPLIED, ReportOutcome.ALREADY)
             run.attempt.has_paused = outcome is Outcome.PAUSE and is_accepted
+            run.attempt.has_continued = outcome is Outcome.CONTINUE and is_accepted
             del self.runs[run.fence]
 
         run.request = (on_reply, m.TaskResult, (self.session, [[run.id, run.fence, int(outcome), body]]))
 
 
-def _diverges(run: _Run) -> bool:
-    """Return whether the task pauses with this history. Every try does so in the same way until it is resolved."""
-    is_resolved = bool(run.entries) and run.entries[-1].startswith(RESOLUTION)
-    return bool(run.entries) and not is_resolved and (run.id[0] + run.number + len(run.entries)) % 3 == 0
+class FallbackAccountWorker(AccountWorker):
+    """A fallback worker that connects once an account has paused, sometimes restarts, and fits most accounts."""
+
+    is_fallback = True
+
+    def act(self) -> None:
+        history = self.workload.accounts
+        if history.fallback_start == math.inf:
+            if not any(attempt.has_paused for attempt in history.attempts):
+                return
+            history.fallback_start = history.tick()
+        elif not self.workload.is_draining and self.chance(1):
+            self.redeploy()
+        super().act()
+
+    def _diverges(self, run: _Run) -> bool:
+        return (run.id[1] + ord(self.name[-1])) % 3 == 0 and super()._diverges(run)
 
 
 def _entry_of(row: bytes) -> str:

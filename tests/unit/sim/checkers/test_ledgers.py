@@ -91,6 +91,20 @@ def test_paused_task_runs_only_after_a_resolution_or_its_delay(next_ms, resoluti
     assert rules(history_of(attempts=attempts, interventions=[resolution] if resolution else []), [A, B]) == expected
 
 
+@pytest.mark.parametrize(
+    ("earlier", "expected"),
+    [
+        ([], ["fallback"]),
+        ([{"has_stored": True, "has_diverged": True}, {"is_fallback": True, "has_stored": True}], []),
+        ([{"has_diverged": True}, {"has_stored": True}], ["fallback"]),
+        ([{"has_diverged": True}, {"is_fallback": True, "has_continued": True}], ["fallback"]),
+    ],
+)
+def test_fallback_worker_runs_only_a_task_that_has_diverged(earlier, expected) -> None:
+    attempts = [Attempt(ID, fence, fence, 0, **facts) for fence, facts in enumerate([*earlier, {"is_fallback": True}])]
+    assert rules(history_of(attempts=attempts), [A, B]) == expected
+
+
 def test_deferred_resolution_ends_only_the_next_pause() -> None:
     attempts = [Attempt(ID, index * FENCE_ORDINALS, index, 0, has_paused=True) for index in (10, 20, 30)]
     history = history_of(attempts=attempts, interventions=[Intervention(4, ID, False, is_deferred=True, index=9)])
