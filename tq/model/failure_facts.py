@@ -7,6 +7,8 @@ from typing import Final, NamedTuple
 FEATURE: Final = "failure_facts"
 """The broker feature that allows a FAIL outcome to carry ``FailureFacts``."""
 REASON_CHARS_MAX: Final = 1_000
+FATAL_REASON: Final = "its handler raised Fatal"
+"""The ``no_retry_reason`` for a ``Fatal`` of the application. Stored failures are compared with it."""
 
 
 class FailureFacts(NamedTuple):

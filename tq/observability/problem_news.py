@@ -63,7 +63,9 @@ class ProblemNews:
 
     def _update_deaths(self, deaths: list[tuple[Failures, Problem]], watched_since: float) -> list[Problem]:
         previous, self._deaths = self._deaths, {_identify(group): group for group, _problem in deaths}
-        unhandled = [(group, problem) for group, problem in deaths if group.dead > group.handled]
+        unhandled = [
+            (group, problem) for group, problem in deaths if group.dead > group.handled or group.has_only_rollbacks
+        ]
         if previous is not None:
             return [problem for group, problem in unhandled if _has_new_death(previous.get(_identify(group)), group)]
         new = [problem for group, problem in unhandled if (group.last_at or 0) >= watched_since]
@@ -76,7 +78,11 @@ def _identify(group: Failures) -> tuple[str, ...]:
 
 
 def _has_new_death(before: Failures | None, group: Failures) -> bool:
-    if before is None or group.dead - group.handled > before.dead - before.handled:
+    if (
+        before is None
+        or group.has_only_rollbacks > before.has_only_rollbacks
+        or group.dead - group.handled > before.dead - before.handled
+    ):
         return True
     # A purge or a retry can hide a death from the count. Without retrying tasks, the latest failure was a death.
     is_later = (group.last_at or 0) > (before.last_at or 0)

@@ -15,6 +15,10 @@ _CSV_MODULES: Final = ("csv", "_csv")
 _SEEK_END: Final = 2
 
 
+class ConsumedIterator(Fatal):
+    """A step cannot be tried again, because its failed try may have read from an iterator."""
+
+
 class Streams:
     """The readable files and the standard iterators among a call's arguments, with their positions at the call.
 
@@ -36,7 +40,7 @@ class Streams:
     def rewind(self) -> None:
         """Prepare for another try, or raise ``Fatal`` if it would miss data."""
         if any(start is None or start != _position(iterator) for iterator, start in self._iterators):
-            raise Fatal(
+            raise ConsumedIterator(
                 "cannot try the step again, because the failed try may have read from an iterator among its "
                 "arguments. Pass a list, or create the iterator inside the step."
             )

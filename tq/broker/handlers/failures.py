@@ -10,6 +10,7 @@ import attrs
 from tq.broker.core.handler_table import handles
 from tq.broker.core.requester import Requester
 from tq.broker.replica.replica import Replica
+from tq.broker.stats.counters import Statistics
 from tq.broker.stats.dead_runs import count_latest_runs
 from tq.protocol import messages as m
 from tq.statemachine.views.failures import STEP_MS, FailureGroup, FailureSearch
@@ -23,7 +24,8 @@ TREND_BUCKETS: Final = 12
 
 
 class FailureHandlers:
-    def __init__(self, replica: Replica, clock: Clock) -> None:
+    def __init__(self, replica: Replica, statistics: Statistics, clock: Clock) -> None:
+        self._statistics = statistics
         self._replica = replica
         self._clock = clock
         self._cached_search: FailureSearch | None = None
@@ -42,6 +44,8 @@ class FailureHandlers:
             search, index = FailureSearch(known_failures), self._replica.applied_index
             yield from search.run(self._replica.txn)
             yield from count_latest_runs(self._replica.txn, search.groups.values())
+            now_ms = self._replica.log_time.now_ms()
+            self._statistics.completions.mark_only_rollbacks(self._replica.machine, search.groups.values(), now_ms)
             self._cached_search, self._cache_expires_ms = search, self._clock.monotonic_ms() + CACHE_MS
             self._cached_index = index
         visible = requester.principal.queues
@@ -77,7 +81,7 @@ def _failure_row(group: FailureGroup, current_bucket: int, request: m.Failures) 
     if not request.differing:
         del row["differing"], row["other_message"]
     if not request.overtaken:
-        del row["overtaken"], row["compensations"], row["latest_runs"]
+        del row["overtaken"], row["compensations"], row["latest_runs"], row["rolled_back"], row["has_only_rollbacks"]
     if not request.is_retry_unsafe:
         del row["is_retry_unsafe"]
     if request.handled:

@@ -12,6 +12,7 @@ from tq.broker.core.histogram import Histogram
 from tq.broker.replica.replica import Replica
 from tq.broker.stats.key_value_usage import KeyValueUsage
 from tq.broker.stats.queue_summary import QueueSummaryCache
+from tq.broker.stats.rollbacks import Completions, count_rollbacks
 from tq.broker.stats.run_times import RunTimes
 from tq.broker.stats.timeseries import TimeSeries
 from tq.model.enums import EventKind
@@ -24,6 +25,7 @@ PAGE_QUEUES: Final = 25
 QUEUE_REMOVING_EVENTS: Final = frozenset({EventKind.PURGED, EventKind.QUEUE_SET, EventKind.QUEUE_RESUMED})
 """The events after which a queue may no longer exist."""
 
+_DEAD: Final = int(EventKind.DEAD)
 _EVENT_NAMES: Final = {int(kind): kind.name.lower() for kind in EventKind}
 
 
@@ -60,6 +62,12 @@ class Counters:
         elif kind == EventKind.STALE_REFUSED:
             self.stale_results += count
 
+    def count_rollbacks(self, queue: str, count: int) -> None:
+        """Move tasks that have just been counted as dead to the counter of rollbacks."""
+        events = self.events[queue]
+        events["dead"] -= count
+        events["rolled_back"] = events.get("rolled_back", 0) + count
+
     def pages(self) -> Iterator[list[list[object]]]:
         """Yield the event counters as sorted ``[queue, event, count]`` rows, for ``PAGE_QUEUES`` queues at a time.
 
@@ -83,6 +91,7 @@ class Statistics:
         self._applier = applier = replica.applier
         self._log_time = replica.log_time
         self.counters = Counters()
+        self.completions = Completions()
         self.timeseries = TimeSeries(lambda: applier.machine.task_counts["pending"])
         self.run_times = RunTimes(self.timeseries.is_tracked)
         self.queue_summary = QueueSummaryCache(replica, context.clock)
@@ -98,6 +107,7 @@ class Statistics:
         now_ms = self._clock.monotonic_ms()
         if now_ms >= self._next_refresh_ms:
             self._next_refresh_ms = now_ms + REFRESH_INTERVAL_MS
+            self.completions.prune(self._log_time.now_ms())
             self._refresh_job = self._refresh()
 
     def _refresh(self) -> Iterator[None]:
@@ -139,6 +149,7 @@ class Statistics:
         """Discard the history after a snapshot has replaced the state."""
         self.timeseries.on_state_replaced()
         self.run_times.on_state_replaced()
+        self.completions = Completions()
 
     def on_applied(self, applied: ApplyResult) -> None:
         """Count the events of an applied entry, and drop the counters of queues that no longer exist."""
@@ -147,12 +158,15 @@ class Statistics:
         self.timeseries.record(applied.time_ms, counts)
         self.counters.key_values.record(applied.time_ms, applied.key_value_byte_ms, counts)
         self.run_times.sample(applied.events.runs)
+        self.completions.record(applied)
         if any(kind in QUEUE_EVENTS for kind, _queue in counts):
             self._add_queue_chart_markers(applied)
         for (kind, queue), count in counts.items():
             # Only the leader counts, so that the sum over all nodes counts each event once.
             if self._router.is_serving:
                 self.counters.count(machine.queue_name(queue), kind, count)
+                if kind == _DEAD and (rollbacks := count_rollbacks(self._applier.txn, applied, queue)):
+                    self.counters.count_rollbacks(machine.queue_name(queue), rollbacks)
             if kind in QUEUE_REMOVING_EVENTS:
                 maybe_removed.add(queue)
         for queue in maybe_removed:

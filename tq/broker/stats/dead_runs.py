@@ -22,7 +22,8 @@ def count_latest_runs(txn: ReadTxn, groups: Iterable[FailureGroup]) -> Iterator[
                 newest[failure.schedule] = failure, group
     for name, (failure, group) in newest.items():
         schedule = crons.find(txn, name)
-        group.latest_runs += schedule is not None and schedule.is_active and _is_latest(txn, schedule, failure)
+        if not failure.is_rolled_back:
+            group.latest_runs += schedule is not None and schedule.is_active and _is_latest(txn, schedule, failure)
         yield
 
 

@@ -102,7 +102,9 @@ def _print_failures(env: CliEnv, groups: list[dict[str, Any]], lines_max: int | 
                 "some groups have several messages, and show only the latest. List a group's tasks with "
                 "`tq list --error CLASS`"
             )
-        if compensated := sum(group["compensated"] for group in groups):
+        if rolled_back := sum(group["rolled_back"] for group in groups):
+            print_message(f"{pluralize(rolled_back, 'task')} raised Fatal and rolled back, which needs no action")
+        if compensated := sum(group["compensated"] for group in groups) - rolled_back:
             print_message(
                 f"do not retry the {pluralize(compensated, 'compensated task')} in these groups. `tq explain ID` shows "
                 "what to run instead"

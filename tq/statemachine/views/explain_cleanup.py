@@ -73,6 +73,13 @@ def explain_cleanup(
     return clauses
 
 
+def is_cleanup_complete(txn: ReadTxn, task: Task) -> bool:
+    """Return whether all compensations of a finished task and of its unsuccessful descendants have completed."""
+    search = _Search(txn, task.ended_ms, None, None)
+    tasks = filter(_has_failed, (task, *search.list_descendants(task)))
+    return all(found.status == "complete" for item in tasks for found in search.inspect(item)) and not search.is_partial
+
+
 def explain_unsupported(txn: ReadTxn, task: Task) -> str:
     """Return a clause for a task that finished before the cluster supported its ``wait_for_cleanup``."""
     if task.state is State.COMPLETED or not cleanup_record.is_requested(txn, task):

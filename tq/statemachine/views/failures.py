@@ -34,6 +34,8 @@ from tq.statemachine.schedules import crons
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.key_holders import is_key_held
+from tq.statemachine.views import rollbacks
+from tq.statemachine.views.explain_cleanup import is_cleanup_complete
 from tq.statemachine.views.handled_failures import HandledFailures
 from tq.store import keys
 from tq.store.tables import Table
@@ -81,7 +83,7 @@ class FailureGroup:
     and ``other_message`` is one of their messages. ``held_keys`` counts the tasks that a retry would make a second
     holder of their unique key. ``handled`` and ``handled_steps`` are the parts of ``dead`` and ``steps`` that need no
     operator. ``compensations`` and ``latest_runs`` count the dead tasks that are compensations, or the most recently
-    finished runs of their schedules.
+    finished runs of their schedules. ``rolled_back`` is the part of ``handled`` that ``rollbacks.py`` defines.
     """
 
     queue: str
@@ -103,6 +105,8 @@ class FailureGroup:
     compensations: int = 0
     latest_runs: int = 0
     handled: int = 0
+    rolled_back: int = 0
+    has_only_rollbacks: bool = False
     handled_steps: dict[int, int] = attrs.field(factory=dict)
     unique_hashes: set[bytes] = attrs.field(factory=set)
     members: list[Failure] = attrs.field(factory=list)
@@ -117,6 +121,7 @@ class FailureGroup:
             self.dead += 1
             self.compensated += failure.is_compensated
             self.handled += failure.is_handled
+            self.rolled_back += failure.is_rolled_back
             self.compensations += failure.is_compensation
             if failure.is_overtaken and not failure.is_compensated:
                 self.overtaken += 1
@@ -165,6 +170,7 @@ class Failure:
     bytes_searched: int = 0
     message_hash: bytes = b""  # The hash also covers the part that was cut from a long message.
     is_handled: bool = False
+    is_rolled_back: bool = False
     unique_hash: bytes = b""  # Set for a dead task with a key that it holds while it runs.
     is_key_held: bool = False
     is_overtaken: bool | None = None  # None unless the task is dead and can be overtaken.
@@ -265,6 +271,9 @@ def _read_failure(
     may_change |= is_dead and not is_undone_child and compensated_children.has_parent(txn, task)
     is_handled = handled.is_handled(txn, task)
     may_change |= is_handled and is_dead and compensated_children.has_parent(txn, task)
+    has_chosen_rollback = rollbacks.has_chosen_rollback(txn, task)
+    is_rolled_back = has_chosen_rollback and is_cleanup_complete(txn, task)
+    may_change |= has_chosen_rollback and not is_rolled_back
     unique_hash = task.unique_hash if is_dead and task.flags & t.UNIQUE_RUNNING else b""
     first_ms, bytes_searched = _find_first_occurrence(txn, task, error_type, place)
     message_hash = blake2b(message.encode(errors="replace"), digest_size=8).digest()
@@ -281,9 +290,10 @@ def _read_failure(
         message,
         is_compensated=steps.is_undone or is_undone_child,
         may_change=may_change,
-        bytes_searched=bytes_searched + len(spec),
+        bytes_searched=bytes_searched + len(spec) + has_chosen_rollback * steps.undo_count * step_log.RECORD_COST_BYTES,
         message_hash=message_hash,
-        is_handled=is_handled,
+        is_handled=is_handled or is_rolled_back,
+        is_rolled_back=is_rolled_back,
         unique_hash=unique_hash,
         is_key_held=bool(unique_hash) and is_key_held(txn, unique_hash),
         is_overtaken=overtaking.is_overtaken(txn, id) if is_dead and overtaking.has_rank(txn, task) else None,

@@ -1,0 +1,123 @@
+"""A saga that raises ``Fatal`` and is compensated completely is a business outcome, and not a problem."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import nullcontext
+from typing import Any
+
+import pytest
+
+from tests.unit.cli.fake import run
+from tq import App, Fatal, Retry, step
+from tq.testing import memory_broker
+
+pytestmark = pytest.mark.roles(app="operator", reason="reads the diagnostics")
+
+
+class Declined(Fatal):
+    pass
+
+
+class Shop:
+    def __init__(self, broker: Any, **options: Any) -> None:
+        self.broker, app = broker, App()
+
+        @app.task(name="release", retry=Retry(max_attempts=1))
+        def release(case: str) -> None:
+            if case == "stuck":
+                raise ConnectionError
+
+        @step(name="reserve", undo=release)
+        def reserve(case: str) -> None: ...
+
+        @step(name="charge")
+        def charge(case: str) -> Any:
+            match case:
+                case "declined" | "stuck" | "nothing to undo":
+                    raise Fatal("the card was declined")
+                case "subclass":
+                    raise Declined("the card was declined")
+                case "given up":
+                    raise KeyError(case)
+                case "exhausted":
+                    raise ConnectionError
+            return object() if case == "bad result" else None
+
+        @app.durable_task(name="sell", give_up_on=KeyError, retry=Retry(max_attempts=1), **options)
+        def sell(case: str) -> None:
+            if case != "nothing to undo":
+                reserve(case)
+            charge(case)
+
+        self.sell = sell
+        broker.run(app)
+
+    def order(self, *cases: str) -> None:
+        for case in cases:
+            self.sell.submit(case)
+        self.broker.advance(10)
+
+    def count(self, event: str) -> int:
+        return sum([count for _queue, name, count in self.broker.client.stats()["events"] if name == event])
+
+    def doctor(self) -> tuple[int, bool]:
+        """Return the exit code, and whether the output mentions a failure."""
+        result = run(nullcontext(self.broker.client), "doctor")
+        return result.exit_code, "test_rollbacks.py" in result.stdout or "dead task" in result.stdout
+
+
+@pytest.fixture
+def shop() -> Iterator[Shop]:
+    with memory_broker() as broker:
+        yield Shop(broker)
+
+
+@pytest.mark.parametrize("wait_for_cleanup", [True, False])
+@pytest.mark.parametrize("case", ["declined", "subclass"])
+def test_rollbacks_are_no_problem(case: str, wait_for_cleanup: bool) -> None:
+    with memory_broker() as broker:
+        shop = Shop(broker, wait_for_cleanup=wait_for_cleanup)
+        shop.order("paid", *[case] * 12)
+        (group,) = broker.client.failures()
+        assert (group.dead, group.handled, group.rolled_back) == (12, 12, 12)
+        assert (shop.count("dead"), shop.count("rolled_back")) == (0, 12)
+        assert shop.doctor() == (0, False)
+
+
+@pytest.mark.parametrize("case", ["stuck", "nothing to undo", "given up", "exhausted", "bad result"])
+def test_other_failures_remain_problems(shop: Shop, case: str) -> None:
+    shop.order("paid", case)
+    assert not any(group.rolled_back or group.handled for group in shop.broker.client.failures())
+    assert shop.count("dead") == 1
+    assert shop.doctor()[1]
+
+
+def test_type_with_only_rollbacks_is_a_problem_until_one_task_completes(shop: Shop) -> None:
+    shop.order("paid")
+    shop.broker.advance(7200)
+    shop.order(*["declined", "subclass"] * 4, "declined")
+    assert shop.doctor() == (0, False)
+    shop.order("subclass")
+    assert shop.doctor() == (1, True)
+    shop.order("paid")
+    assert shop.doctor() == (0, False)
+
+
+def test_compensation_that_rolls_back_is_a_problem() -> None:
+    app = App()
+    noop = app.task(name="noop")(lambda: None)
+
+    def build_saga(name: str, undo: Any) -> Any:
+        def saga() -> None:
+            step(name="book", undo=undo)(lambda: None)()
+            raise Fatal("no")
+
+        return app.durable_task(name=name)(saga)
+
+    sell = build_saga("sell", build_saga("refund", noop))
+    with memory_broker() as broker:
+        broker.run(app)
+        sell.submit()
+        broker.advance(10)
+        assert [group.rolled_back for group in broker.client.failures()] == [0, 0]
