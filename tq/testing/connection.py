@@ -103,7 +103,7 @@ class ReconnectingConnection:
         addresses: AddressRotation,
         random: Random,
         on_hello: Callable[[m.HelloReply], None],
-        on_message: Callable[[m.Message], None],
+        on_message: Callable[[m.Message], object],
         on_lost: Callable[[], None],
         api_key: str | None = None,
     ) -> None:
