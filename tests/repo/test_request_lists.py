@@ -65,7 +65,7 @@ RULES = {
             "Workers write with them.": "RegisterWorker DeregisterWorker ClaimTask TaskResult Heartbeat Progress "
             "Checkpoint AppendSteps HoldUndos AcquireLimits SettleLimits DeclareCrons",
             "They change other state.": "SetQueue DrainWorker ChangeCluster Keys StopJob Publish UpdateKeyValues "
-            "ChangeLimit OfferLimit SetCron",
+            "ChangeLimit OfferLimit SetCron LogOut",
         },
     ),
     "_list_task_ids: an unknown outcome names its tasks": (
@@ -100,7 +100,7 @@ RULES = {
             "The outbox stores them.": " ".join(SUBMIT_METHODS),
             "It raises instead.": "signal",
             "They are meant to be visible before the commit.": "publish update_key_values",
-            "They concern a connection or a session.": "close log_in register_worker session",
+            "They concern a connection or a session.": "close log_in log_out register_worker session",
             "They only read.": "audit cluster_status crons dry_run durable_tasks events explain export_history "
             "failures get get_cron get_job get_key_values group group_members history hooks jobs limits list "
             "list_all list_keys peek_signal plan_nodes queues read_backup states stats status steps streamed "

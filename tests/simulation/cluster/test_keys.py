@@ -10,7 +10,7 @@ import pytest
 from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal, leader_and_followers
 from tests.unit.broker.rig import task, task_id
 from tq import config
-from tq.auth import api_keys
+from tq.auth import api_keys, logins
 from tq.auth.api_keys import ApiKey
 from tq.errors import BrokerUnavailable, PermissionDenied, SessionLost, Unauthenticated
 from tq.protocol import messages as m
@@ -75,6 +75,19 @@ def test_login_is_valid_on_every_node_without_leader() -> None:
     cluster.network.cut(follower, other)
     cluster.run(5_000)
     assert KeyClient(cluster, other, login).call(m.WhoAmI).name == "ci"
+
+
+def test_logout_reaches_every_node() -> None:
+    cluster = guarded()
+    leader, follower, other = leader_and_followers(cluster)
+    key = KeyClient(cluster, leader, ADMIN).make_key("ci", "read")
+    login = KeyClient(cluster, follower, key).call(m.LogIn).login
+    KeyClient(cluster, other, key).call(m.LogOut, logins.parse(login).digest)
+    cluster.settle()
+    for name in cluster.hosts:
+        with pytest.raises(Unauthenticated):
+            KeyClient(cluster, name, login)
+    assert_replicas_equal(cluster)
 
 
 def test_leader_authorizes_from_its_own_state() -> None:

@@ -1,4 +1,4 @@
-"""Changing a queued task's due time and priority."""
+"""Changing a queued task's due time, priority and payload."""
 
 import asyncio
 import sqlite3
@@ -319,3 +319,41 @@ def test_durable_function_may_cancel_by_id_but_not_update(broker):
 
     broker.run(plans)
     assert plan.submit().result() == "cancelled"
+
+
+EDITED = b'{"name": "edited"}'
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"delay": HOUR}, {"order_key": "k"}, {"unique": "k"}, {"idempotency_key": "k"}], ids=str
+)
+def test_task_runs_once_with_its_new_payload(broker, options):
+    handle = note.options(**options).submit("first")
+    due_at = app.client.get(handle.id).due_at
+    app.client.update(handle.id, payload=EDITED)
+    assert app.client.get(handle.id).due_at == due_at
+    if "idempotency_key" in options:
+        assert note.options(**options).submit("first").id == handle.id
+    broker.worker(app)
+    broker.run_until_done()
+    assert runs == ["edited"]
+
+
+def test_new_payload_keeps_the_place_in_the_queue(broker):
+    first, _second = note.submit("first"), note.submit("second")
+    app.client.update(first.id, payload=EDITED)
+    broker.worker(app, concurrency=1)
+    broker.run_until_done()
+    assert runs == ["edited", "second"]
+
+
+def test_started_task_keeps_its_payload(broker):
+    handle = fail_once.submit()
+    broker.worker(app)
+    broker.advance(1)
+    before = app.client.get(handle.id)
+    assert before.state == "scheduled"
+    with pytest.raises(InvalidState):
+        app.client.update(handle.id, payload=EDITED, delay=0)
+    after = app.client.get(handle.id)
+    assert (after.payload, after.due_at) == (before.payload, before.due_at)

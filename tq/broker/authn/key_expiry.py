@@ -34,7 +34,7 @@ class KeyExpiryMonitor:
             return
         self._next_check_ms = now_ms + CHECK_INTERVAL_MS
         self._authenticator.recheck_admin_keys()
-        self._authenticator.close_expired_logins()
+        self._authenticator.close_invalid_logins()
         warnings = tuple(self.warnings())
         for warning in warnings:
             if warning not in self._logged_warnings:

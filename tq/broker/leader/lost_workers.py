@@ -40,7 +40,11 @@ class LostWorkers:
     def is_disconnected(self, worker: WorkerSession) -> bool:
         """Return whether a worker has lost its connections to this leader, and has not reconnected."""
         has_connected = worker.main_connection is not None or worker.heartbeat_connection is not None
-        return has_connected and worker.is_gone and self._clock.wall_ms() - worker.last_seen_wall_ms >= RECONNECT_MS
+        return has_connected and self.is_unconnected(worker)
+
+    def is_unconnected(self, worker: WorkerSession) -> bool:
+        """Return whether a worker is disconnected, or has not connected since this node became the leader."""
+        return worker.is_gone and self._clock.wall_ms() - worker.last_seen_wall_ms >= RECONNECT_MS
 
     def list_recent(self) -> list[LostWorker]:
         """Return the latest losses first. A worker whose session has made contact again is not lost."""

@@ -1,4 +1,4 @@
-"""``tq update``: change a queued task's due time or priority."""
+"""``tq update``: change a queued task's due time, priority or payload."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env
 from tq.cli.console import print_message
 from tq.cli.numbers import parse_priority
 from tq.cli.options import filters
+from tq.cli.options.payload import read_payload
 from tq.cli.output import render
+from tq.model.enums import NO_PARTS
 
 
 def register(app: typer.Typer) -> None:
@@ -32,11 +34,20 @@ def update(
     priority: Annotated[
         str | None, typer.Option("--priority", metavar="N|high|normal|low", help="New priority, from 0 to 255.")
     ] = None,
+    payload: Annotated[
+        str | None,
+        typer.Option(
+            "--payload",
+            metavar="TEXT|@FILE|-",
+            help="New payload of a task that has never started. For an @app.task function, pass all its arguments as "
+            "a JSON object.",
+        ),
+    ] = None,
     common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
-    """Change a queued task's due time or priority.
+    """Change a queued task's due time, priority or payload.
 
-    The task must be scheduled or pending. Its expiry and its deadline do not move.
+    The task must be scheduled or pending. Its expiry, deadline, keys and limits do not change.
 
     Example: tq update 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 --delay 0
 
@@ -44,8 +55,8 @@ def update(
     """
     from tq.client.task_records import Unique  # `tq --help` must not load the client.
 
-    if delay is None and not_before is None and priority is None:
-        raise typer.BadParameter("there is nothing to update. Pass --delay, --not-before or --priority")
+    if delay is None and not_before is None and priority is None and payload is None:
+        raise typer.BadParameter("there is nothing to update. Pass --delay, --not-before, --priority or --payload")
     if delay is not None and not_before is not None:
         raise typer.BadParameter("--delay and --not-before cannot be combined")
     now = get_env(context).now()
@@ -57,7 +68,11 @@ def update(
                 task = filters.resolve_id(client, task)
             except typer.BadParameter as error:
                 raise typer.BadParameter(f"{error.message}. For a unique key, add --unique") from None
-        state = client.update(Unique(task) if unique else task, delay=delay_s, not_before=start, priority=new_priority)
+        target, new_payload = Unique(task) if unique else task, None
+        if payload is not None:  # The task's type and content type determine which payloads are valid.
+            info = client.get(client._find_holder(task) if unique else task, parts=NO_PARTS)
+            target, new_payload = info.id, read_payload(payload, info.type, info.content_type)
+        state = client.update(target, delay=delay_s, not_before=start, priority=new_priority, payload=new_payload)
     if start is not None and start < now:
         print_message("--not-before is in the past, so the task can start immediately")
     if common.output is Format.TABLE:

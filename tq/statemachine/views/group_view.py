@@ -125,9 +125,12 @@ def explain_group(
     if record.state is State.DEAD:
         first = facts["failed_members"]
         example = f"; the first failure is {_describe_member(first[0])}" if first else ""
-        outlook = (
-            "its parent has started to compensate it" if "is_undone" in facts else "retrying the group reruns them"
-        )
+        outlook = "retrying the group reruns them"
+        if "is_undone" in facts:
+            outlook = "its parent has started to compensate it"
+        elif failed and failed == record.purged_failure_count:
+            facts["is_failure_purged"] = True
+            outlook = "they have been deleted, so the group cannot be retried"
         return f"dead: {failed:,} {of_total} did not complete{example}; {outlook}", facts
     ended = total - sum([record.counts[state] for state in group_record.UNFINISHED_STATES])
     progress = f"running: {ended:,} {of_total} finished" + (f", {failed:,} of them unsuccessfully" if failed else "")

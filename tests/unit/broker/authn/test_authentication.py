@@ -8,11 +8,13 @@ import pytest
 
 from tests.unit.broker.authn.guarded import ADMIN, Guarded, make_key
 from tests.unit.broker.rig import BrokerRig, Peer, complete, task, task_id
-from tq.auth import api_keys
+from tq.auth import api_keys, logins
 from tq.auth.api_keys import ApiKey
 from tq.auth.logins import LOGIN_MS
+from tq.broker.authn import ended_logins
 from tq.broker.core.principal import ADMIN_KEY_FILE_CLIENT, KEYLESS_LOCAL_CLIENT, UNAUTHENTICATED, UNRESTRICTED
-from tq.errors import InvalidRequest, PermissionDenied, SessionLost, Unauthenticated, Unsupported
+from tq.broker.handlers.logins import LOGOUTS_PER_S
+from tq.errors import InvalidRequest, PermissionDenied, RateLimited, SessionLost, Unauthenticated, Unsupported
 from tq.protocol import messages as m
 from tq.sim.random import SeededRandom
 
@@ -276,3 +278,36 @@ def test_scrape_counts_as_a_use_of_its_key() -> None:
     assert authenticator.last_used() == {}
     authenticator.authenticate_http(key.text)
     assert list(authenticator.last_used()) == [key.id]
+
+
+@pytest.mark.parametrize("is_admin_file", [False, True])
+def test_logout_ends_only_that_login(is_admin_file: bool) -> None:
+    rig = Guarded()
+    admin = rig.connect_with_key(ADMIN)
+    owner = admin if is_admin_file else rig.connect_with_key(make_key(admin, "ci", "read"))
+    ended = owner.call(m.LogIn).login
+    rig.clock.advance_ms(1)
+    other = owner.call(m.LogIn).login
+    visitor, copy, bystander = map(rig.connect_with_text, (ended, ended, other))
+    visitor.call(m.LogOut, logins.parse(ended).digest)
+    assert isinstance(copy.fatal, Unauthenticated)
+    assert not bystander.is_closed
+    assert not owner.is_closed
+
+    (_action, name, *_), *_ = ended_logins.build_command(logins.parse(ended).digest).items
+    with pytest.raises(InvalidRequest):
+        admin.call(m.UpdateKeyValues, [[1, name, None, 0]])
+    rig.clock.advance_ms(LOGIN_MS - 1_000)
+    rig.tick()
+    with pytest.raises(Unauthenticated):
+        rig.connect_with_text(ended)
+    assert not rig.connect_with_text(other).is_closed
+
+
+def test_read_only_key_cannot_fill_the_store_with_logouts() -> None:
+    rig = Guarded()
+    reader = rig.connect_with_key(make_key(rig.connect_with_key(ADMIN), "ci", "read"))
+    for number in range(LOGOUTS_PER_S):
+        reader.call(m.LogOut, bytes([number]) * 32)
+    with pytest.raises(RateLimited):
+        reader.call(m.LogOut, b"x" * 32)

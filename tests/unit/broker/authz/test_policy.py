@@ -133,6 +133,7 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.History: [(), (True,), (False, "mail"), (False, "salaries")],
     m.WhoAmI: [()],
     m.LogIn: [],  # Every login has a different signature.
+    m.LogOut: [(bytes(32),)],
     m.Failures: [()],
     m.ClusterStatus: [()],
     m.ChangeCluster: [("transfer", {"from": "n2", "to": None})],
