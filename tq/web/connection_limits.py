@@ -1,7 +1,7 @@
 """Limits the number and the lifetime of connections to ``tq web`` that send no request, as a broker's listeners do.
 
 Uvicorn closes a connection that is idle after a response, but it waits forever for a first request and for the rest of
-an incomplete one. This module adds those timeouts.
+an incomplete one. This module adds those timeouts. It also gives an oversized request head a status.
 
 A connection that has received a response may belong to a load balancer, which reuses it for other clients. The balancer
 must be the side that closes it. Otherwise a request occasionally races with the close, and its client gets a 502 error.
@@ -11,12 +11,25 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from uvicorn.protocols.http.h11_impl import H11Protocol
+from uvicorn.protocols.http.h11_impl import STATUS_PHRASES, H11Protocol
 
 from tq import limits
+from tq.errors import InvalidRequest
+from tq.web.api.openapi import PROBLEM_TYPE
+from tq.web.api.responses import build_problem, dumps
 
 REQUEST_TIMEOUT_S: Final = limits.HELLO_TIMEOUT_MS / 1000
 """The time allowed for sending a request. It is checked periodically, so up to twice this time may pass."""
+HEAD_BYTES_MAX: Final = 16 * limits.KIB
+"""The size beyond which h11 rejects a request line and headers that are still incomplete."""
+
+
+class UrlTooLong(InvalidRequest):
+    status = 414
+
+
+class HeadersTooLarge(InvalidRequest):
+    status = 431
 
 
 class LimitedHttpProtocol(H11Protocol):
@@ -36,6 +49,7 @@ class LimitedHttpProtocol(H11Protocol):
         super().__init__(*arguments, **options)
         self._new_connections = new_connections
         self._idle_connections = idle_connections
+        self._is_discarding = False
 
     def connection_made(self, transport: Any) -> None:
         """Start the request timeout. If too many connections have not sent a request yet, abort the oldest of them."""
@@ -56,10 +70,37 @@ class LimitedHttpProtocol(H11Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Stop counting the connection as idle, and also as new once Uvicorn has parsed a request and set ``cycle``."""
+        if self._is_discarding:
+            return
         self._idle_connections.pop(self, None)
         super().data_received(data)
         if self.cycle is not None:
             self._new_connections.pop(self, None)
+
+    def send_400_response(self, msg: str) -> None:
+        """Reject a request that cannot be parsed. An oversized URL or header gets its own status.
+
+        Closing a socket with unread data resets the connection, and the client loses the response. The rest of an
+        oversized request is therefore discarded until the client closes the connection or the request timeout ends.
+        """
+        head, _is_closed = self.conn.trailing_data
+        if len(head) <= HEAD_BYTES_MAX or not self.is_request_due:
+            super().send_400_response(msg)
+            return
+        is_url = b"\n" not in head[:HEAD_BYTES_MAX]
+        error_class, subject = (UrlTooLong, "URL exceeds") if is_url else (HeadersTooLarge, "headers exceed")
+        status, problem = build_problem(
+            error_class(f"the request's {subject} the limit of {HEAD_BYTES_MAX:,} bytes. Send large values in the body")
+        )
+        body = dumps(problem)
+        lines = [
+            f"HTTP/1.1 {status} {STATUS_PHRASES[status].decode()}",
+            f"content-type: {PROBLEM_TYPE}",
+            f"content-length: {len(body)}",
+            "connection: close",
+        ]
+        self.transport.write("\r\n".join([*lines, "", ""]).encode() + body)
+        self._is_discarding = True
 
     def on_response_complete(self) -> None:
         """Count the connection as idle until its next request. If too many are idle, close the oldest of them."""

@@ -12,6 +12,7 @@ from tq.client.specs import TaskSpec
 from tq.errors import InvalidRequest
 from tq.model.enums import PROMISE_KEY_HEADER
 from tq.model.task_spec import JSON
+from tq.web.api.json_limits import check_containers
 from tq.web.api.operations import endpoint
 from tq.web.api.responses import dumps, loads
 from tq.web.api.schemas import RawBody, SingleLine, String
@@ -92,6 +93,7 @@ def parse_content(data: bytes, content_type: str) -> RawContent:
         return RawContent(b"", "")
     if content_type and content_type.partition(";")[0].strip().lower() != JSON:
         return RawContent(data, content_type)
+    check_containers(data)
     try:
         # Normalize the JSON, so that a repeated result has identical bytes.
         return RawContent(dumps(loads(data)), JSON)

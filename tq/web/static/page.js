@@ -15,6 +15,7 @@ const DRAFT_KEY = "tq-draft";
 const STREAM_CHARS_MAX = 65536;
 let lastRefreshAt = Date.now();
 let pauseMs = EVERY_MS;
+let isSubmitting = false;
 
 const escapeOverrides = (text) => text.replace(/[\u202a-\u202e\u2066-\u2069]/g, (mark) => `\\u${mark.charCodeAt(0).toString(16)}`);
 const keyOf = (node) => node.nodeType === 1 ? node.dataset.key ?? node.dataset.part : undefined;
@@ -28,7 +29,7 @@ function morph(old, fresh) {
     if (!hasSelectedText(old)) old.nodeValue = fresh.nodeValue;
     return;
   }
-  // A form's token must stay the same, so that a second click is recognized.
+  // Hidden fields without autocomplete hold a form's token, which only renewTokens may change.
   if (old.matches("[data-static], [type=hidden][autocomplete=off]") || old.matches("form") && isEdited(old)) return;
   if ("expand" in fresh.dataset && !("expand" in old.dataset)) old.open = true;
   for (const {name} of [...old.attributes]) if (!fresh.hasAttribute(name) && name !== "open") old.removeAttribute(name);
@@ -166,6 +167,12 @@ function reveal(element, boxSelector) {
   if (inner.right > outer.right) box.scrollLeft += (inner.left + inner.right - outer.left - outer.right) / 2;
 }
 
+/** A new task's ID has the time of its form's token. Once a form is sent, its token stays, so that a second click is recognized. */
+function renewTokens(page) {
+  const token = page.querySelector("[name=once]")?.value;
+  if (token && !isSubmitting) for (const field of document.getElementsByName("once")) field.value = token;
+}
+
 async function refresh() {
   if (!IS_LIVE || document.hidden) return;
   // Each failure doubles the pause, so that open tabs cannot occupy a server whose broker does not respond.
@@ -190,6 +197,7 @@ async function refresh() {
       const old = document.querySelector(selector), fresh = page.querySelector(selector);
       if (old && fresh) morph(old, document.importNode(fresh, true));
     }
+    renewTokens(page);
     showSelection();
     filterLogs();
     document.title = page.title;
@@ -228,6 +236,7 @@ document.addEventListener("visibilitychange", refresh);
 document.addEventListener("submit", (event) => {
   const question = event.submitter?.dataset.confirm ?? event.target.dataset.confirm;
   if (question && !confirm(question)) event.preventDefault();
+  else isSubmitting = true;
   const edited = textFields(event.target).filter(isChanged).map(({name, value}) => [name, value]);
   try {
     sessionStorage.setItem(DRAFT_KEY, JSON.stringify({action: actionOf(event.target), values: Object.fromEntries(edited)}));
@@ -256,6 +265,7 @@ document.addEventListener("click", ({target}) => {
 
 /** A page restored from the browser's history gets new form tokens, so that a click repeats the action. Their timestamp stays. */
 addEventListener("pageshow", (event) => {
+  isSubmitting = false;
   if (event.persisted) for (const field of document.getElementsByName("once")) field.value = field.value.slice(0, 15) + [...crypto.getRandomValues(new Uint32Array(4))].join("-");
 });
 

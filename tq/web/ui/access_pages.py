@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Final
 
+import attrs
 from starlette.responses import Response
 
 from tq.auth import api_keys
 from tq.auth.permissions import ROLE_CHOICES, from_roles, names_of
+from tq.client.async_client import AsyncClient
+from tq.client.operations.api_keys import KeyInfo
 from tq.errors import Conflict, InvalidRequest
 from tq.system import RealRandom
 from tq.web.api.http import read_form
@@ -40,15 +44,28 @@ async def show_keys(page: PageRequest, new_key: Any = None) -> Response:
 async def create_key(page: PageRequest) -> Response:
     """Create an API key with the secret that ``show_keys`` has embedded in the form, and show that secret.
 
-    If a double click submits the form twice, both responses therefore show the same secret.
+    If a double click or a reload submits the form twice, both responses therefore show the same secret.
     """
     form = await read_form(page.request)
-    key = form.pop("key", [None])[0]
+    key, client = form.pop("key", [None])[0], page.context.client
     try:
-        new_key = await page.context.client.create_key(**OPERATIONS_BY_NAME["create_key"].parse_form(form), key=key)
+        arguments = OPERATIONS_BY_NAME["create_key"].parse_form(form)
+        # The brokers accept a repeated request, but would record it in the audit log again.
+        new_key = await _find_created(client, key, arguments) or await client.create_key(**arguments, key=key)
     except (Conflict, InvalidRequest) as error:
         return page.site.redirect_with_error("/keys", capitalize_first(error.message))
     return await show_keys(page, new_key)
+
+
+async def _find_created(client: AsyncClient, key: str | None, arguments: Mapping[str, Any]) -> KeyInfo | None:
+    """Return the active API key that an earlier submission of the same form has created."""
+    if key is None:
+        return None
+    wanted = (api_keys.parse(key).id, arguments["name"], arguments.get("role"), None)
+    for stored in await client.list_keys(timeout=LIST_KEYS_TIMEOUT_S):
+        if (stored.id, stored.name, stored.role, stored.ended_at) == wanted:
+            return attrs.evolve(stored, key=key)
+    return None
 
 
 async def show_audit_log(page: PageRequest) -> Response:

@@ -64,6 +64,7 @@ async def load_page(
         "causes": select_decisive(explanation.causes),
         "blockers": [task for task in await gather(*[partial(_fetch_member, client, id) for id in ids]) if task],
         "is_undone": facts.get("is_undone", False),
+        "is_failure_purged": facts.get("is_failure_purged", False),
         "dependents": await _find_dependents(client, id, facts),
         "states": [(name, group.members[name]) for name in reversed(STATE_NAMES) if group.members.get(name)],
         "finished_count": group.total - count_unfinished(group.members),

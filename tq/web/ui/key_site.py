@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
+from typing import Final
 from urllib.parse import urlencode, urlsplit
 
 from starlette.requests import Request
@@ -23,6 +24,12 @@ from tq.web.ui.site import (
     check_no_secret,
     get_masked_path,
     sanitize_redirect,
+)
+
+SIGN_OUT_TIMEOUT_S: Final = 5
+NOT_ENDED: Final = (
+    "This browser is signed out, but the brokers did not confirm the end of its session. A copy of its cookie may work "
+    "for up to 12 hours, unless you rotate your API key with `--keep 0`."
 )
 
 
@@ -106,11 +113,21 @@ class KeySite(Site):
         return self.render(request, None, "login.html", status, is_live=False, login_error=login_error, next=next_)
 
     async def _sign_out(self, request: Request) -> Response:
+        """End the login on the brokers. The browser deletes its cookie even if they are unavailable."""
         try:
             self._api.check_page_request(request)
         except TqError as error:
             return self.show_error(request, error)
         response = self.redirect("/login")
+        if (login := self._api.logins.find_login(request.cookies)) is not None:
+            try:
+                async with AsyncExitStack() as stack:
+                    context = await self._api.open_context(stack, login, request)
+                    await context.client.log_out(login, timeout=SIGN_OUT_TIMEOUT_S)
+            except Unauthenticated:
+                pass  # The login has already ended.
+            except TqError as error:
+                response = self.redirect_with_error("/login", f"{NOT_ENDED} The cause: {error.message}")
         self._api.logins.delete_cookie(request.cookies, response)
         return response
 

@@ -22,7 +22,7 @@ from tq.web.ui.actions import (
 )
 from tq.web.ui.cluster_pages import show_cluster, show_overview, show_queue, show_queues, show_schedules, show_workers
 from tq.web.ui.limit_pages import show_limit, show_limits
-from tq.web.ui.resubmit import resubmit_task
+from tq.web.ui.payload_forms import edit_payload, resubmit_task
 from tq.web.ui.site import PageRoute
 from tq.web.ui.task_pages import (
     download_log,
@@ -64,6 +64,7 @@ ROUTES: Final = (
     PageRoute("GET", "/selected/{action}", preview_selection, OPERATE),
     PageRoute("POST", "/selected/{action}", apply_to_selection, OPERATE),
     PageRoute("POST", "/do/{operation}", run_action, SUBMIT | OPERATE | ADMIN),
+    PageRoute("POST", "/edit/{id}", edit_payload, SUBMIT),
     PageRoute("POST", "/again/{id}", resubmit_task, SUBMIT),
     PageRoute("POST", "/answer/{id}", complete_promise, SUBMIT),
     PageRoute("POST", "/signal/{id}", send_signal, SUBMIT),

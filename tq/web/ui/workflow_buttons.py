@@ -11,7 +11,7 @@ import anyio
 import attrs
 
 from tq.client.async_client import AsyncClient
-from tq.client.models import TaskInfo
+from tq.client.models import Explanation, TaskInfo
 from tq.client.operations.workflows import WorkflowInfo
 from tq.client.whole_workflows import afind_workflow, count_unfinished
 from tq.errors import InvalidState, NotFound, PermissionDenied, TqError
@@ -26,6 +26,7 @@ class WorkflowButtons:
     can_cancel: bool
     can_retry: bool
     is_returned: bool
+    is_failure_purged: bool = False  # It has stopped at members that were deleted, so no retry can complete it.
     outer_id: str | None = None  # The task to retry instead, because its own workflow has failed with this one.
 
 
@@ -39,7 +40,7 @@ async def load_buttons(client: AsyncClient, id: str) -> WorkflowButtons | None:
         progress, handlers = workflow.progress, workflow.error_handlers
         # The broker presents any single task as a workflow, because it may return one later.
         if progress.total > 1 or len(workflow.steps) > 1 or handlers or workflow.returned_by:
-            buttons = choose_buttons(workflow)
+            buttons = await choose_buttons(client, workflow)
             outer_id = await _find_outermost_failed(client, workflow) if buttons.can_retry else None
             return attrs.evolve(buttons, outer_id=outer_id)
     return None
@@ -56,13 +57,35 @@ async def find_outer_workflows(client: AsyncClient, tasks: Sequence[TaskInfo]) -
     }
 
 
-def choose_buttons(workflow: WorkflowInfo) -> WorkflowButtons:
+async def choose_buttons(client: AsyncClient, workflow: WorkflowInfo) -> WorkflowButtons:
     progress = workflow.progress
+    has_stopped = progress.state in ("dead", "cancelled")
+    is_lost = has_stopped and await _has_purged_failure(client, workflow)
     return WorkflowButtons(
         can_cancel=progress.state == "running" or count_unfinished(progress.members) > 0,
-        can_retry=progress.state in ("dead", "cancelled"),
+        can_retry=has_stopped and not is_lost,
         is_returned=workflow.returned_by is not None,
+        is_failure_purged=is_lost,
     )
+
+
+def find_open_step(workflow: WorkflowInfo) -> str:
+    """Return the ID of the first step that the workflow has not passed, or else of the last one."""
+    for step in workflow.steps:
+        if step.state != "completed" and not (step.ended and step.id in workflow.tolerant_groups):
+            return step.id
+    return workflow.id
+
+
+def is_failure_purged(explanation: Explanation) -> bool:
+    """Return whether a task or group has failed because of group members that were then deleted."""
+    return any("is_failure_purged" in item.facts for item in (explanation, *explanation.causes))
+
+
+async def _has_purged_failure(client: AsyncClient, workflow: WorkflowInfo) -> bool:
+    with suppress(NotFound, PermissionDenied):
+        return is_failure_purged(await client.explain(find_open_step(workflow)))
+    return False
 
 
 async def _find_outermost_failed(client: AsyncClient, workflow: WorkflowInfo) -> str | None:

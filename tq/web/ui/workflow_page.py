@@ -16,7 +16,7 @@ from tq.web.ui.site import PageRequest
 from tq.web.ui.suggestions import suggest_actions
 from tq.web.ui.task_graph import TaskGraph
 from tq.web.ui.task_names import load_names
-from tq.web.ui.workflow_buttons import NESTING_MAX, choose_buttons
+from tq.web.ui.workflow_buttons import NESTING_MAX, choose_buttons, find_open_step
 
 
 async def show_workflow(page: PageRequest) -> Response:
@@ -27,13 +27,13 @@ async def show_workflow(page: PageRequest) -> Response:
     if workflow is None and item.group:
         item = await graph.read(client.get, item.group, parts=NO_PARTS) or item
     has_last_step = workflow is None or await _has_last_step(client, workflow)
-    cause = await _find_cause(client, graph, _find_open_step(workflow) if workflow else item.id)
+    cause = await _find_cause(client, graph, find_open_step(workflow) if workflow else item.id)
     await graph.add_steps(workflow.steps + workflow.error_handlers if workflow else [item])
     await graph.expand(with_dependencies=workflow is None)
     return page.render(
         "workflow.html",
         progress=workflow.progress if workflow else item,
-        buttons=choose_buttons(workflow) if workflow and has_last_step else None,
+        buttons=await choose_buttons(client, workflow) if workflow and has_last_step else None,
         has_last_step=has_last_step,
         drawing=await graph.draw(page.site.now_s()),
         cause=cause,
@@ -62,14 +62,6 @@ async def _has_last_step(client: AsyncClient, workflow: WorkflowInfo) -> bool:
     return True
 
 
-def _find_open_step(workflow: WorkflowInfo) -> str:
-    """Return the ID of the first step that the workflow has not passed, or else of the last one."""
-    for step in workflow.steps:
-        if step.state != "completed" and not (step.ended and step.id in workflow.tolerant_groups):
-            return step.id
-    return workflow.id
-
-
 async def _find_cause(client: AsyncClient, graph: TaskGraph, id: str) -> Explanation | None:
     """Return the innermost task that has stopped the step ``id``, or for which that step is waiting."""
     cause = None
@@ -81,7 +73,7 @@ async def _find_cause(client: AsyncClient, graph: TaskGraph, id: str) -> Explana
         cause = next((item for item in chain if "limit" in item.facts), chain[-1])
         if "returned" in cause.facts:
             inner = await graph.read(client.workflow, cause.facts["returned"], enclosing=True)
-            id = _find_open_step(inner) if inner else cause.facts["returned"]
+            id = find_open_step(inner) if inner else cause.facts["returned"]
         elif "skipped_by" in cause.facts:  # One explanation follows only a few links.
             id = cause.facts["skipped_by"][0]
         else:

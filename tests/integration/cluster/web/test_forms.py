@@ -108,6 +108,16 @@ def past_due_time(visit: Visit) -> None:
     assert visit.list_states() == ["pending"]
 
 
+@covers("edit")
+def arguments(visit: Visit) -> None:
+    visit.open(f"/tasks/{(id := visit.submit(delay=3600, content_type='application/json'))}")
+    visit.page.locator(".edit summary").click()
+    for text, stored in ("{", b"1"), ("[2]", b"[2]"):
+        visit.page.fill(".edit textarea", text)
+        visit.press("Save arguments", fails=stored == b"1")
+        assert (visit.client.get(id).payload, visit.list_states()) == (stored, ["scheduled"])
+
+
 @covers("again")
 def rerun_keeps_the_unique_key(visit: Visit) -> None:
     visit.client.cancel(id := visit.submit(unique=visit.name))
@@ -261,6 +271,8 @@ def worker(visit: Visit) -> None:
     session = visit.client.register_worker(["t"], [visit.name], name=visit.name)
     visit.open("/workers")
     visit.press("Drain", within=visit.row, asks=True)
+    assert "draining" in visit.page.inner_text(visit.row)
+    assert visit.client.audit(limit=1)[0].facts["worker"] == visit.name
     assert session.heartbeat().drain
     session.close()
 
@@ -270,9 +282,12 @@ def api_key(visit: Visit) -> None:
     visit.open("/keys")
     visit.page.fill("main [required]", visit.name)
     visit.press("Create key")
+    visit.page.reload()
+    assert [entry.facts.get("name") for entry in visit.client.audit(what="key.create")].count(visit.name) == 1
     visit.press("Revoke", within=visit.row, asks=True)
     (key,) = [key for key in visit.web.request("GET", "/keys").json["items"] if key["name"] == visit.name]
     assert key["ended_at"]
+    assert visit.client.audit(limit=1)[0].facts["name"] == visit.name
 
 
 @covers("tasks", "queues", "durable", "search")

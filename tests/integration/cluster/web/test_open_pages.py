@@ -106,6 +106,35 @@ def test_editor_stays_open_when_the_task_finishes(page, client, queue):
     expect(page.locator("#again")).to_have_value('{"n": 2}')
 
 
+def test_arguments_are_not_saved_over_another_operators_edit(page, client, queue):
+    id = client.submit("job", b"1", queue=queue, content_type="application/json").id
+    page.goto(f"/tasks/{id}")
+    page.locator(".edit summary").click()
+    page.fill(".edit textarea", "2")
+    client.update(id, payload=b"33")
+    expect(page.locator("[data-part=data] pre")).to_have_text("33", timeout=WAIT_MS)
+    page.get_by_role("button", name="Save arguments").click()
+    expect(page.locator(".said.bad")).to_be_visible(timeout=WAIT_MS)
+    expect(page.locator(".edit textarea")).to_have_value("2")
+    assert client.get(id).payload == b"33"
+
+
+def test_rerun_is_listed_above_older_tasks_and_links_to_its_original(page, client, queue):
+    client.cancel(id := client.submit("job", b"1", queue=queue, content_type="application/json").id)
+    page.goto(f"/tasks/{id}")
+    page.locator(".again summary").click()
+    page.fill("#again", "2")
+    later = client.submit("job", queue=queue).id
+    page.wait_for_function("id => document.querySelector('.again [name=once]').value.slice(0, 13) > id", arg=later)
+    page.get_by_role("button", name="Submit").click()
+    expect(page.locator(f".facts a[href='/tasks/{id}']")).to_be_visible(timeout=WAIT_MS)
+    assert [task.payload for task in map(client.get, (task.id for task in client.list(queue=queue).tasks))] == [
+        b"2",
+        b"",
+        b"1",
+    ]
+
+
 def test_bulk_preview_leads_back_to_the_same_tasks(page, client, queue):
     client.cancel(client.submit("job", queue=queue).id)
     page.goto(f"/tasks?queue={queue}%20&within=600")

@@ -44,6 +44,13 @@ def test_cli(shop):
     assert run(shop, id, "--delay", "0").returncode == 1
 
 
+def test_cli_replaces_a_payload_only_with_valid_arguments(shop):
+    id = shop.admin.submit("m.f", b"{}", content_type="application/json", unique="payload").id
+    for payload, code, stored in ("{n: 1}", 2, b"{}"), ("[1]", 2, b"{}"), ('{"n": 1}', 0, b'{"n": 1}'):
+        assert run(shop, "--unique", "payload", "--payload", payload).returncode == code
+        assert shop.admin.get(id).payload == stored
+
+
 def test_cli_cancels_by_key_only_in_the_queues_of_an_app_key(shop):
     key = shop.admin.create_key("cancelling", "app", queues=["mine"]).key
     ids = [shop.admin.submit("t", queue=queue, unique=f"in {queue}").id for queue in ("mine", "other")]

@@ -53,6 +53,22 @@ def test_audit_details_are_listed(facts: dict[str, Any], expected: str) -> None:
     assert describe_audit_details(Change(1, 0.0, "ann", "", "queue.set", facts, "")) == expected
 
 
+@pytest.mark.parametrize(
+    ("action", "facts", "expected"),
+    [
+        (
+            "queue.set",
+            {"queue": "q", "dead_keep_ms": 604_800_000, "max_length": None},
+            "q, dead keep 7d, max length reset",
+        ),
+        ("worker.drain", {"session": ID, "worker": "web-1"}, "web-1"),
+        ("tasks.purge", {"created_since_ms": 0}, "created since 1970-01-01 00:00 UTC"),
+    ],
+)
+def test_audit_details_are_readable(action: str, facts: dict[str, Any], expected: str) -> None:
+    assert describe_audit_details(Change(1, 0.0, "ann", "", action, facts, "")) == expected
+
+
 def test_audit_action_distinguishes_pause_and_resume() -> None:
     expected = [
         describe_audit_action(Change(1, 0.0, "ann", "", "queue.set", {"queue": "q", **facts}, "")) for facts in PAUSES

@@ -1,9 +1,10 @@
-"""Runs a task again as ``tq run-again`` does, or submits a copy with an edited payload."""
+"""The forms that edit a payload, either to change a queued task or to run a task again."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from hashlib import sha256
 from typing import Final
 
 from starlette.responses import Response
@@ -23,16 +24,41 @@ from tq.web.ui.truncate import LINE_END, to_editable_text
 RESUBMITTED: Final = "Submitted a new task, which is shown below."
 
 
+async def edit_payload(page: PageRequest) -> Response:
+    """Replace a queued task's payload, unless it has changed since the form was rendered."""
+    form, client = await read_form(page.request), page.context.client
+    task: TaskInfo = await client.get(page.request.path_params["id"])
+    back = f"/tasks/{task.id}"
+    try:
+        payload = _read_edited_payload(task, form, celery_tasks.replace_arguments)
+    except (ValueError, RecursionError) as error:
+        return page.site.redirect_with_error(back, f"The task was not changed, because {_describe(task, error)}.")
+    if payload == task.payload:
+        return page.site.redirect_with_flash(back, "The task already has these arguments.")
+    if form.get("shown") != [hash_payload(task)]:
+        return page.site.redirect_with_error(
+            back, "The task was not changed, because someone else has edited its arguments. Compare them with yours."
+        )
+    try:
+        await client.update(task.id, payload=payload)
+    except InvalidState as error:
+        return page.site.redirect_with_error(back, capitalize_first(error.message))
+    return page.site.redirect_with_flash(back, "Saved the task's arguments.")
+
+
+def hash_payload(task: TaskInfo) -> str:
+    return sha256(task.payload or b"").hexdigest()
+
+
 async def resubmit_task(page: PageRequest) -> Response:
     """Run a task again with the payload in the form, and redirect to the new task."""
     form = await read_form(page.request)
     original: TaskInfo = await page.context.client.get(page.request.path_params["id"])
     try:
-        payload = _read_edited_payload(original, form)
+        payload = _read_edited_payload(original, form, celery_tasks.build_resubmission)
     except (ValueError, RecursionError) as error:
-        problem = "the payload is not valid JSON" if original.celery is None else "the arguments are invalid"
         return page.site.redirect_with_error(
-            f"/tasks/{original.id}", f"The task was not submitted, because {problem}: {error}."
+            f"/tasks/{original.id}", f"The task was not submitted, because {_describe(original, error)}."
         )
     # The form's unique token makes a double click submit only one copy.
     form_token = form.get(FORM_TOKEN_FIELD, [""])[0]
@@ -47,9 +73,14 @@ async def resubmit_task(page: PageRequest) -> Response:
     return page.site.redirect_with_flash(f"/tasks/{submitted.id}", RESUBMITTED)
 
 
+def _describe(task: TaskInfo, error: Exception) -> str:
+    return f"the payload is not valid JSON: {error}" if task.celery is None else f"the arguments are invalid: {error}"
+
+
 def _build_copy(original: TaskInfo, payload: bytes) -> TaskSpec:
     """Return an independent task with the options that brokers report. The form lists those that it lacks."""
-    headers = {name: text for name, text in original.headers.items() if name not in (RUN_AGAIN_HEADER, RUN_HEADER)}
+    headers = {name: text for name, text in original.headers.items() if name != RUN_HEADER}
+    headers[RUN_AGAIN_HEADER] = original.id
     return TaskSpec(
         original.type,
         payload,
@@ -64,7 +95,7 @@ def _build_copy(original: TaskInfo, payload: bytes) -> TaskSpec:
 
 
 def get_editable_payload(task: TaskInfo) -> str | None:
-    """Return the text to edit before running a task again: its payload, or a Celery task's arguments.
+    """Return the text that a form offers for editing: the task's payload, or a Celery task's arguments.
 
     Returns None if the data cannot be edited in a form.
     """
@@ -74,11 +105,13 @@ def get_editable_payload(task: TaskInfo) -> str | None:
     return None if arguments is None else to_editable_text(arguments, JSON)
 
 
-def _read_edited_payload(original: TaskInfo, form: Mapping[str, Sequence[str]]) -> bytes:
-    """Return the payload for a copy of the task ``original``, from the form in which the user could edit it.
+def _read_edited_payload(
+    original: TaskInfo, form: Mapping[str, Sequence[str]], build_message: Callable[[bytes, bytes], bytes]
+) -> bytes:
+    """Return the payload from a form in which the user could edit that of the task ``original``.
 
     An unedited payload is returned byte for byte, and an edited one keeps its original line endings. For a Celery task,
-    the form contains only the arguments, from which the message is rebuilt.
+    the form contains only the arguments, which ``build_message`` puts into the original message.
 
     Raises:
         ValueError: The Celery arguments are invalid, or a JSON payload is no longer valid JSON.
@@ -90,7 +123,7 @@ def _read_edited_payload(original: TaskInfo, form: Mapping[str, Sequence[str]]) 
     if original_text is None:
         return payload
     if original.celery is not None:
-        return celery_tasks.build_resubmission(payload, form.get("payload", [original_text])[0].encode())
+        return build_message(payload, form.get("payload", [original_text])[0].encode())
     if "payload" not in form:
         return payload
     edited_text = form["payload"][0].replace("\r\n", "\n")  # Browsers submit all line endings as CRLF.
