@@ -87,7 +87,8 @@ IdSuffix = Annotated[
     str | None, typer.Option("--id-suffix", metavar="SUFFIX", help="Match tasks whose ID ends with this suffix.")
 ]
 Key = Annotated[
-    str | None, typer.Option("--key", metavar="KEY", help="Match tasks with this unique, order or idempotency key.")
+    str | None,
+    typer.Option("--key", metavar="KEY", help="Match this unique, order or idempotency key, or this schedule's runs."),
 ]
 Worker = Annotated[
     str | None,

@@ -21,7 +21,7 @@ import attrs
 from tq import limits
 from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.errors import InvalidRequest
-from tq.model.enums import KEY_HELD, KEY_STATUSES, STATE_GROUPS, State
+from tq.model.enums import CRON_HEADER, KEY_HELD, KEY_STATUSES, STATE_GROUPS, State
 from tq.model.task_spec import Spec, parse
 from tq.statemachine import format_version, replay_only
 from tq.statemachine.attempts import history
@@ -66,7 +66,7 @@ class Filter:
         place: The location of that error, as returned by ``failures.error_location``.
         payload: Text that the payload contains, ignoring ASCII case.
         unique_key: ``held`` if another task must hold the task's unique key, or ``free`` if none may.
-        key: The task's unique, debounce, order or idempotency key.
+        key: The task's unique, debounce, order or idempotency key, or the name of its schedule.
         message: Text in the message of the last error, ignoring ASCII case. Only a worker's errors are searched,
             because the broker's own can name hidden tasks.
     """
@@ -443,7 +443,8 @@ class Matcher:
 
 
 def _list_keys(spec: Spec) -> list[str | None]:
-    return [spec.idempotency_key, spec.order_key, *(rule[0] for rule in (spec.unique, spec.debounce) if rule)]
+    rule_keys = [rule[0] for rule in (spec.unique, spec.debounce) if rule]
+    return [spec.idempotency_key, spec.order_key, *rule_keys, dict(spec.headers).get(CRON_HEADER)]
 
 
 def _encoded_variants(text: str) -> set[bytes]:

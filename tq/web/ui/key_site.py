@@ -62,6 +62,7 @@ class KeySite(Site):
         """
 
         async def endpoint(request: Request) -> Response:
+            visitor = None
             try:
                 self._api.check_page_request(request)
                 check_no_secret(request)
@@ -74,7 +75,7 @@ class KeySite(Site):
             except Unauthenticated:
                 return self.redirect(f"/login?{urlencode({'next': self._get_return_path(request)})}")
             except TqError as error:
-                return self.show_error(request, error)
+                return self.show_error(request, error, visitor=visitor)
 
         return endpoint
 

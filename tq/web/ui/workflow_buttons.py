@@ -26,7 +26,7 @@ class WorkflowButtons:
     can_cancel: bool
     can_retry: bool
     is_returned: bool
-    is_failure_purged: bool = False  # It has stopped at members that were deleted, so no retry can complete it.
+    is_failure_purged: bool = False  # It has stopped at tasks that were deleted, so no retry can complete it.
     outer_id: str | None = None  # The task to retry instead, because its own workflow has failed with this one.
 
 
@@ -78,7 +78,7 @@ def find_open_step(workflow: WorkflowInfo) -> str:
 
 
 def is_failure_purged(explanation: Explanation) -> bool:
-    """Return whether a task or group has failed because of group members that were then deleted."""
+    """Return whether a task or group has failed because of tasks that were then deleted."""
     return any("is_failure_purged" in item.facts for item in (explanation, *explanation.causes))
 
 

@@ -10,6 +10,7 @@ import pytest
 from tests.integration.cluster.security.endpoints import Shop
 from tests.unit.client.celery_payloads import payload as celery_payload
 from tq import App, Client, PermissionDenied, group
+from tq.model.enums import Feature
 
 
 @pytest.fixture(scope="module")
@@ -51,18 +52,21 @@ def step(value=None):
     pass
 
 
-def test_retry_is_offered_until_the_failed_member_is_deleted(shop, queue):
+@pytest.mark.parametrize("kind", ["group", "chain"])
+def test_retry_is_offered_until_the_failed_task_is_deleted(shop, queue, kind):
     app = App(shop.broker.address, api_key=shop.key)
     declared = app.task(queue=queue, name="step")(step)
-    last = group([declared.task(1), declared.task(2)]).then(declared).submit().id
+    first = group([declared.task(1), declared.task(2)]) if kind == "group" else declared.task(1).then(declared)
+    last = first.then(declared).submit().id
     app.close()
-    with shop.admin.register_worker(["step"], [queue]) as session:
-        good, bad = session.claim(2, wait=30)
+    with shop.admin.register_worker(["step", *Feature], [queue]) as session:
+        (good,) = session.claim(1, wait=30)
         session.complete(good, b"null", content_type="application/json")
+        (bad,) = session.claim(1, wait=30)
         session.fail(bad, "broken", permanent=True)
     shop.admin.wait(last, 30)
-    members = f"/groups/{shop.admin.get(good.id).group}"
-    paths = [f"/workflows/{last}", f"/tasks/{good.id}", f"/tasks/{last}", members]
+    paths = [f"/workflows/{last}", f"/tasks/{good.id}", f"/tasks/{last}"]
+    paths += [f"/groups/{shop.admin.get(good.id).group}"] if kind == "group" else []
     assert all("retry_workflow" in list_actions(open_page(shop, path)) for path in paths)
     shop.admin.purge(bad.id)
     for path in paths:
@@ -76,3 +80,11 @@ def test_restricted_key_gets_no_false_view_of_a_shared_worker(shop, queue):
         assert ("0/4" in (page := open_page(shop, "/workers", key)), list_actions(page)) == (False, set())
         with Client(shop.broker.address, api_key=key) as restricted, pytest.raises(PermissionDenied):
             restricted.drain_worker(queue)
+
+
+@pytest.mark.parametrize(("role", "links"), [("worker", set()), ("viewer", {"/tasks"}), ("admin", {"/tasks", "/keys"})])
+def test_error_page_links_only_to_permitted_pages(shop, queue, role, links):
+    key = shop.admin.create_key(queue, role).key
+    response = shop.web.request("GET", f"//tasks/{'0' * 32}", Authorization=f"Bearer {key}")
+    assert response.status in (403, 404)
+    assert set(re.findall('href="(/tasks|/keys)"', response.body.decode())) == links

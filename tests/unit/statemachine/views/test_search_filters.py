@@ -37,6 +37,13 @@ def test_debounced_task_is_found_by_its_stored_key(broker):
     assert find(broker, key="inv-82") == [id]
 
 
+def test_schedules_that_share_a_task_have_their_own_runs(broker):
+    for name in ("east", "west"):
+        broker.client.set_cron(name, "@yearly", "fetch")
+        broker.client.run_cron(name)
+    assert find(broker, key="east") == [broker.client.get_cron("east").last_id]
+
+
 def test_end_of_an_id_matches(broker):
     first, _second = fetch.submit("1"), fetch.submit("2")
     assert find(broker, id_suffix=first.id[-15:].upper()) == [first.id]
