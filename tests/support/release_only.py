@@ -35,6 +35,7 @@ PATHS = (
     "tests/integration/cluster/telemetry/test_sentry.py",
     "tests/integration/cluster/tools/test_torture.py::test_nothing_is_lost_under_kills_and_pauses",
     "tests/integration/cluster/web/test_sessions.py::test_session_outlasts_a_node",
+    "tests/integration/cluster/web/test_sessions.py::test_session_and_forms_work_behind_an_https_proxy",
     "tests/integration/cluster/workers/test_crashing_backlog.py",
     "tests/integration/language_models/test_large_document.py",
     "tests/simulation/cluster/test_verify.py::test_more_nodes",
