@@ -171,11 +171,10 @@ def _queue_metrics(queues: Sequence[Any]) -> Iterable[Metric]:
     )
     paused = Gauge("tq_queue_paused", "1 if the queue is paused", labels=["queue"])
     bound = Gauge("tq_queue_max_length", "Maximum queue length, if one is set", labels=["queue"])
-    fallback = Gauge("tq_tasks_fallback", "Ready and running tasks of fallback workers, if any", labels=["queue"])
+    fallback = Gauge("tq_tasks_fallback", "Ready and running tasks of fallback workers", labels=["queue"])
     for queue in queues:
         name = queue["name"]
-        if count := queue.get("fallback_ready", 0) + queue.get("fallback_running", 0):
-            fallback.add_metric([name], count)
+        fallback.add_metric([name], queue.get("fallback_ready", 0) + queue.get("fallback_running", 0))
         for band, count in queue["pending"].items():
             pending.add_metric([name, band], count)
         running.add_metric([name], queue["running"])
