@@ -39,16 +39,21 @@ class Fallbacks:
 
     def on_step(self, task: Task) -> None:
         task.handovers, task.route = (1, task.route) if task.handovers and self.is_fallback(task.session) else (0, 0)
+        task.may_return = True  # It counts only while the task is handed over.
 
     def hand_over(self, task: Task) -> bool:
         """Hand a running task to the next fallback worker, or return False if all have tried it."""
         model, serving = self.model, self._serving(task)
         ranks = [rank for rank, one in enumerate(serving) if one is model.sessions[task.session]]
         tried = max(task.handovers, len(ranks))
-        if not serving or tried >= (min(len(serving), HANDOVERS_MAX) if ranks else HANDOVERS_MAX):
+        task.may_return &= task.handovers > 0
+        have_all_tried = not serving or tried >= (min(len(serving), HANDOVERS_MAX) if ranks else HANDOVERS_MAX)
+        if have_all_tried and not (task.may_return and self.is_fallback(task.session)):
             return False
         model.end_lease(task, None if task.handovers or task.pause else "paused")
         task.handovers, task.route = tried + 1, (ranks[0] + 1) % min(len(serving), ROUTES) + 1 if ranks else 0
+        if have_all_tried:
+            task.handovers = task.route = 0
         task.attempt, task.crashes, task.is_durable = task.attempt - 1, 0, True
         task.reason = "diverged"
         model.waits.wake(task)
@@ -58,5 +63,5 @@ class Fallbacks:
         self.timers.remove(min(self.timers))
         for _id, task in sorted(self.model.tasks.items()):
             if task.reason == "diverged" and self._serving(task):
-                task.pause, task.handovers, task.route = None, 1, 0
+                task.pause, task.handovers, task.route, task.may_return = None, 1, 0, True
                 self.model.waits.wake(task)

@@ -1,4 +1,4 @@
-"""Tells a worker which of its tasks a fallback worker could take over, so that it does not dwell on a mismatch."""
+"""Tells a worker which of its tasks another release could take over, so that it does not dwell on a mismatch."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ def mark_handovers(txn: ReadTxn, fallbacks: FallbackIndex, session: bytes, grant
     for grant in grants:
         if len(grant) > GRANT_STEP_LOG and grant[GRANT_STEP_LOG] is not None:
             page, spec = StepLogPage.decode(grant[GRANT_STEP_LOG]), parse(grant[GRANT_SPEC])
-            handovers = step_log.read_header_of(txn, spec.id).handovers
-            if not page.pause_tries and fallbacks.choose_route(session, spec.queue, spec.type, handovers) is not None:
+            header = step_log.read_header_of(txn, spec.id)
+            route = fallbacks.choose_route(session, spec.queue, spec.type, header.handovers)
+            if not page.pause_tries and (route is not None or (header.may_return and session in fallbacks.workers)):
                 grant[GRANT_STEP_LOG] = list(page._replace(can_hand_over=True))

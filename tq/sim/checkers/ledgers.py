@@ -79,7 +79,6 @@ class Attempt:
     is_fallback: bool = False
     has_diverged: bool = False  # Whether it has sent a pause, which may have been rejected or lost
     has_stored: bool = False
-    has_continued: bool = False
 
 
 @attrs.frozen
@@ -175,12 +174,14 @@ def _check_pauses(history: AccountHistory) -> Iterator[Violation]:
 def _check_handovers(history: AccountHistory) -> Iterator[Violation]:
     diverged: set[bytes] = set()
     for attempt in sorted(history.attempts, key=lambda attempt: attempt.fence):
+        if attempt.log_ms is None:  # It has no history, so it may have continued as new.
+            diverged.discard(attempt.id)
         if attempt.is_fallback and attempt.id not in diverged:
             message = f"a fallback worker ran the task with fence {attempt.fence}, although it had not diverged"
             yield Violation("fallback", attempt.id.hex(), message)
         if attempt.has_diverged:
             diverged.add(attempt.id)
-        elif attempt.has_continued or (attempt.has_stored and not attempt.is_fallback):
+        elif attempt.has_stored and not attempt.is_fallback:
             diverged.discard(attempt.id)
 
 

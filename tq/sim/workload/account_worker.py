@@ -119,7 +119,6 @@ class AccountWorker(SessionWorker[_Run]):
         def on_reply(reply: m.ResultReply) -> None:
             is_accepted = reply.items[0] in (ReportOutcome.APPLIED, ReportOutcome.ALREADY)
             run.attempt.has_paused = outcome is Outcome.PAUSE and is_accepted
-            run.attempt.has_continued = outcome is Outcome.CONTINUE and is_accepted
             del self.runs[run.fence]
 
         run.request = (on_reply, m.TaskResult, (self.session, [[run.id, run.fence, int(outcome), body]]))

@@ -3,6 +3,9 @@
 A handover is not a pause: it has no pause record and no backoff, and needs no operator. It is counted in the summary of
 the step log, which selects the task's lane. The task stays handed over until it pauses at a mismatch, a regular worker
 extends its history, or it continues as new.
+
+A rollback can make the current code fit such a task again. If no fallback worker can replay a history that the regular
+workers have not tried, the task therefore returns to them before it pauses.
 """
 
 from __future__ import annotations
@@ -21,15 +24,19 @@ from tq.store.tables import Table
 
 
 def hand_over(ctx: ApplyContext, task: Task) -> bool:
-    """Make a running task pending for a fallback worker, without counting its attempt. Return False if none is left."""
-    handovers = step_log.read_header(ctx.txn, task).handovers
-    route = ctx.fallbacks.choose_route(task.session, *_names_of(ctx, task), handovers)
-    if route is None:
+    """Make a running task pending for another release, without counting its attempt. Return False if none is left."""
+    header = step_log.read_header(ctx.txn, task)
+    route = ctx.fallbacks.choose_route(task.session, *_names_of(ctx, task), header.handovers)
+    if route is not None:
+        handovers = max(header.handovers, bool(route)) + 1
+        step_log.set_handovers(ctx.txn, task, handovers, route, may_return=header.may_return)
+    elif header.may_return and task.session in ctx.fallbacks.workers:
+        step_log.set_handovers(ctx.txn, task, 0)
+    else:
         return False
     # Repeated handovers would push the real attempts out of the attempt history.
-    if not handovers and pause_record.read(ctx.txn, task.id) is None:
+    if not header.handovers and pause_record.read(ctx.txn, task.id) is None:
         history.record(ctx, task, history.PAUSED, Outcome.PAUSE, None)
-    step_log.set_handovers(ctx.txn, task, max(handovers, bool(route)) + 1, route)
     task.attempt -= 1
     task.crashes = 0  # This run ended without a crash.
     to_suspended(ctx, task, None, Reason.DIVERGED)
@@ -54,7 +61,7 @@ def hand_over_paused(ctx: ApplyContext, first_id: bytes) -> None:
         is_waiting = pause is not None and pause.divergence.is_mismatch and pause_record.is_paused(task)
         if is_waiting and ctx.fallbacks.list_serving(*_names_of(ctx, task)):
             pause_record.clear(ctx, task)
-            step_log.set_handovers(ctx.txn, task, 1)
+            step_log.set_handovers(ctx.txn, task, 1, may_return=True)
             resume(ctx, task)
     if len(ids) > slice_size:
         _continue_at(ctx, ids[slice_size])

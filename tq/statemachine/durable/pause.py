@@ -70,7 +70,8 @@ def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
             pause_record.write(ctx, task, previous._replace(fence=task.fence, body=body, workers=None))
         return
     # From now on, only workers that support durable tasks may claim this task.
-    step_log.set_handovers(ctx.txn, task, *((0, 0) if divergence.is_mismatch else (header.handovers, header.route)))
+    if divergence.is_mismatch or not header.handovers:
+        step_log.set_handovers(ctx.txn, task, 0)
     if previous is None:
         history.record(ctx, task, history.PAUSED, Outcome.PAUSE, None)
         pause = Pause(task.fence, tries=1, since_ms=ctx.time_ms, body=body)

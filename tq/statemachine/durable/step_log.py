@@ -90,6 +90,7 @@ class Header(NamedTuple):
         handovers: How often the task has been handed over since its last record (``handover.py``), or 0 if it belongs
             to the regular workers.
         route: The fallback workers for which a handed-over task is meant, or 0 for all.
+        may_return: Whether the current code has yet to try this history, although the task is handed over.
     """
 
     record_count: int = 0
@@ -104,6 +105,7 @@ class Header(NamedTuple):
     starts: StartRecords | None = None
     handovers: int = 0
     route: int = 0
+    may_return: bool = False
 
     @property
     def lane_bits(self) -> int:
@@ -129,7 +131,8 @@ class Header(NamedTuple):
 
 
 _HEADER: Final = struct.Struct(">IQHQI?16s")
-# A byte of marks follows, unless it is 0. From its lowest bit, it has ``is_durable``, ``route`` and ``handovers``.
+# A byte of marks follows, unless it is 0. From its lowest bit, it has ``is_durable``, ``route`` (two bits),
+# ``may_return`` and ``handovers``.
 _HELD: Final = struct.Struct(">BQ")  # Replaces that byte if compensation has been held.
 _STARTS: Final = struct.Struct(">II")  # Follows ``_HELD``.
 _PAGE_ROWS: Final = 4  # Small, because each row can be large.
@@ -194,7 +197,7 @@ def _append_step(
     # restricts the task to newer workers.
     is_durable = header.is_durable or (False if ctx.format < replay_only.DURABLE_FORMAT else is_durable_row(record))
     if header.handovers and task.session in ctx.fallbacks.workers:
-        grown = grown._replace(handovers=1, route=header.route)
+        grown = grown._replace(handovers=1, route=header.route, may_return=True)
     write_header(txn, id, grown if is_durable == grown.is_durable else grown._replace(is_durable=is_durable))
     # The new step shows that the task has got past any divergence that had paused it.
     if header.is_durable:
@@ -322,29 +325,32 @@ def read_header_of(txn: ReadTxn, id: bytes) -> Header:
     held_until_ms = int.from_bytes(later[1 : _HELD.size], "big")
     starts = StartRecords(*_STARTS.unpack_from(later, _HELD.size)) if len(later) > _HELD.size else None
     marks = later[0] if later else 0
-    return Header._make((*_HEADER.unpack_from(raw), marks & 1 == 1, held_until_ms, starts, marks >> 3, marks >> 1 & 3))
+    return Header._make(
+        (*_HEADER.unpack_from(raw), marks & 1 == 1, held_until_ms, starts, marks >> 4, marks >> 1 & 3, marks & 8 == 8)
+    )
 
 
 def write_header(txn: Txn, id: bytes, header: Header) -> None:
     """Store the summary of the step log of task ``id``.
 
-    The last five fields were added later. They are stored only if they are set, so that all other summaries keep the
+    The last six fields were added later. They are stored only if they are set, so that all other summaries keep the
     bytes that older versions wrote.
     """
-    *fields, _is_durable, held_until_ms, _starts, _handovers, _route = header
-    marks = header.handovers << 3 | header.route << 1 | header.is_durable
+    *fields, _is_durable, held_until_ms, _starts, _handovers, _route, _may_return = header
+    marks = header.handovers << 4 | header.may_return << 3 | header.route << 1 | header.is_durable
     later = _HELD.pack(marks, held_until_ms) if held_until_ms else marks.to_bytes() if marks else b""
     if header.starts is not None:
         later = _HELD.pack(marks, held_until_ms) + _STARTS.pack(*header.starts)
     txn.put(Table.HISTORY, keys.step_log_head(id), _HEADER.pack(*fields) + later)
 
 
-def set_handovers(txn: Txn, task: t.Task, handovers: int, route: int = 0) -> None:
+def set_handovers(txn: Txn, task: t.Task, handovers: int, route: int = 0, *, may_return: bool = False) -> None:
     """Choose the workers of a task that has diverged, and restrict it to those with ``Feature.DURABLE``.
 
     Both determine the task's lane, so the task must not be pending. It must already have step records.
     """
-    write_header(txn, task.id, read_header(txn, task)._replace(is_durable=True, handovers=handovers, route=route))
+    header = read_header(txn, task)._replace(is_durable=True, handovers=handovers, route=route, may_return=may_return)
+    write_header(txn, task.id, header)
 
 
 def read(txn: ReadTxn, id: bytes, cursor: bytes) -> tuple[list[Row] | None, bytes | None]:

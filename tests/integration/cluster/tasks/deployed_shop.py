@@ -38,8 +38,13 @@ def ship(order: int, number: int) -> None:
 
 
 @step
-async def invoice(order: int) -> None:
-    note("invoice", order)
+async def book(what: str, order: int) -> None:
+    note(what, order)
+
+
+@step
+async def screen(order: int) -> None:
+    note("fraud", order)
 
 
 def fulfil(order: int, parcels: int) -> str:
@@ -64,10 +69,10 @@ def sell_in_process(order: int, parcels: int) -> str:
 @app.durable_task(name="sell_async")
 async def sell_async(order: int, parcels: int) -> str:
     if RELEASE == "2":
-        await invoice(order)
-    charge(order)
+        await screen(order)
+    await book("charge", order)
     for _ in range(parcels):
-        ship(order, await parcel.areceive())
+        await book(f"ship{await parcel.areceive()}", order)
     return RELEASE
 
 

@@ -13,7 +13,7 @@ from tests.integration.cluster.tasks import deployed_shop as shop
 from tq import Client
 
 pytestmark = pytest.mark.release
-SECONDS_MAX = 400.0
+SECONDS_MAX = 200.0
 
 
 class Service:
@@ -46,7 +46,10 @@ class Service:
 
     def wait_until_suspended(self, client: Client, count: int) -> None:
         def is_suspended() -> bool:
-            return sum([queue.asleep for queue in client.queues()]) == count
+            queues = client.queues()
+            assert not client.failures()
+            assert not any(queue.diverged for queue in queues)
+            return sum([queue.asleep for queue in queues]) == count
 
         eventually(f"{count} orders are suspended", is_suspended, self.nodes[0], SECONDS_MAX)
 
@@ -105,7 +108,7 @@ def test_every_order_finishes_on_the_release_that_began_it(sandbox: Sandbox) -> 
         check = service.replay("1")
         assert (check.returncode, check.stdout.split()[:3]) == (1, [survey.id, "survey", "fails:"]), check
         client.update(survey.id, delay=0)
-        client.result(survey.id, timeout=SECONDS_MAX)
+        eventually("the survey has run", lambda: client.get(survey.id).state == "completed", kept, SECONDS_MAX)
         check = service.replay("1")
         assert (check.returncode, "kept-2" in check.stderr) == (0, True), check
         kept.stop()

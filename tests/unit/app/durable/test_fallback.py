@@ -218,6 +218,19 @@ def test_several_fallback_releases_each_finish_their_own_orders(shop: Shop, work
     shop.check_finished(*expected)
 
 
+def test_handed_over_orders_return_immediately_after_a_rollback(shop: Shop) -> None:
+    old, new = shop.release("old", "charge", is_async=True), shop.release("new", "pay", is_async=True)
+    shop.begin(old)
+    workers = [shop.broker.run(new.app), shop.broker.run(old.app, fallback=True)]
+    shop.wake(new, 30)
+    shop.broker.run(new.app, fallback=True)
+    shop.broker.run(old.app)
+    for worker in workers:
+        worker.stop()
+    shop.wake(old)
+    shop.check_finished("old", "old", "old")
+
+
 def test_fallback_worker_of_another_queue_takes_nothing(shop: Shop) -> None:
     old, new = shop.release("old", "charge"), shop.release("new", "fraud", "charge")
     shop.begin(old)

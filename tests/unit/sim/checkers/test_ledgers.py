@@ -97,11 +97,14 @@ def test_paused_task_runs_only_after_a_resolution_or_its_delay(next_ms, resoluti
         ([], ["fallback"]),
         ([{"has_stored": True, "has_diverged": True}, {"is_fallback": True, "has_stored": True}], []),
         ([{"has_diverged": True}, {"has_stored": True}], ["fallback"]),
-        ([{"has_diverged": True}, {"is_fallback": True, "has_continued": True}], ["fallback"]),
+        ([{"has_diverged": True}, {"log_ms": None}], ["fallback"]),
     ],
 )
 def test_fallback_worker_runs_only_a_task_that_has_diverged(earlier, expected) -> None:
-    attempts = [Attempt(ID, fence, fence, 0, **facts) for fence, facts in enumerate([*earlier, {"is_fallback": True}])]
+    attempts = [
+        Attempt(ID, fence, fence, **{"log_ms": 0, **facts})
+        for fence, facts in enumerate([*earlier, {"is_fallback": True}])
+    ]
     assert rules(history_of(attempts=attempts), [A, B]) == expected
 
 
