@@ -27,7 +27,7 @@ from tq.raft.node import Node
 from tq.raft.read_index import ReadResult
 
 DELIVERY_BATCH_ENTRIES = 8  # A larger batch would delay the follower's next acknowledgement for too long.
-DELIVERY_S_MAX = 0.05
+DELIVERY_S_MAX = 0.02
 """How long a node that is not serving as the leader delivers entries in one pass, before it turns to its sockets."""
 _ROUNDING_S = 0.001
 _FAILURE_GRACE_S = 1.0  # time for the original exception, which is more informative, to end the process
@@ -162,8 +162,9 @@ class PassRunner:
         )
         if self._reported_leader_term:
             while entries := queue.take(limits.ENTRY_TARGET_BYTES):
-                made_progress = True
+                made_progress, started_s = True, node.read_clock_s()
                 self._on_committed(entries)
+                node.leader_delivery_s += node.read_clock_s() - started_s
         elif not is_delayed:
             made_progress |= self._deliver_for_a_while()
         # A node can win an election while it recovers. It must not act as the leader until the store contains all

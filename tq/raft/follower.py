@@ -144,14 +144,15 @@ class Follower:
         """Return whether the log already contains the last entry of a snapshot, and if so advance ``match_index`` to
         it.
 
-        By the Log Matching Property, the log then also contains all earlier entries.
+        By the Log Matching Property, the log then also contains all earlier entries. ``match_index`` cannot answer the
+        question, because it may refer to a leader of an earlier term than the snapshot's.
         """
         journal = self._journal
-        if index <= self.match_index:
+        if index <= journal.base_index:
             return True
         if index > journal.last_index or journal.term_at(index) != term:
             return False
-        self.match_index = index
+        self.match_index = max(self.match_index, index)
         return True
 
     def take_due_ack(self, wall_ms: int, now_s: float) -> Ack | None:

@@ -37,12 +37,11 @@ from tq.raft.log.journal import Journal
 from tq.raft.messages import Ack, Append, Lost, Message, Reject, SnapshotAck
 from tq.raft.peer_progress import CAUGHT_UP_LAG_S, PeerProgress
 from tq.raft.pysyncobj_adapter import SyncObjAdapter, count_batch_entries
-from tq.raft.snapshot_sender import SnapshotSender
-from tq.raft.snapshots import SnapshotId, SnapshotSource
+from tq.raft.snapshot_sender import OutgoingSnapshots, SnapshotSender
+from tq.raft.snapshots import SnapshotSource
 
 _ACTIVE_HEARTBEATS = 10
 _QUORUM_HEARTBEATS = 3
-_SNAPSHOT_RESTARTS_MAX = 2
 _PROGRESS_REPORT_TIMEOUT_S = 10.0
 _CLIENT_IDLE_S = 5.0  # A peer counts as having clients for this long after it has relayed a request.
 _HOLD_BYTES_MAX = 64 * limits.KIB  # Combining appends that are larger than this gains nothing.
@@ -57,7 +56,6 @@ class Leader:
         term: the term in which this node is replicating to peers, or 0.
         progress: the state of each peer. It is empty while ``term`` is 0.
         read_round: the number of the latest read round, or 0.
-        snapshot_source: the snapshot to send to peers that need one, if any.
     """
 
     def __init__(
@@ -65,19 +63,18 @@ class Leader:
         syncobj: SyncObjAdapter,
         journal: Journal,
         send: Send,
+        snapshots: OutgoingSnapshots,
         *,
         heartbeat_s: float,
-        part_bytes: int,
         ready_ms: int,
     ) -> None:
         self.term = self.read_round = 0
         self.progress: dict[str, PeerProgress] = {}
-        self.snapshot_source: SnapshotSource | None = None
+        self._snapshots = snapshots
         self._syncobj = syncobj
         self._journal = journal
         self._send = send
         self._heartbeat_s = heartbeat_s
-        self._part_bytes = part_bytes  # The size of a snapshot part.
         # This duration has two uses. A non-voter must stay caught up for this long before it is promoted, and a peer
         # that is silent for this long counts as unavailable.
         self._ready_s = ready_ms / 1000
@@ -110,6 +107,7 @@ class Leader:
                 self._resume(peer, progress)
         self.term = self.read_round = 0
         self.progress = {}
+        self._snapshots.on_leadership_lost()
 
     def set_time(self, now_s: float, wall_ms: int) -> None:
         """Set the time for the calls that follow, including those that PySyncObj makes during a tick."""
@@ -301,8 +299,8 @@ class Leader:
             progress.match_index = ack.matched_index
             progress.match_sequence = progress.sequence  # Used to tell an outdated rejection from data loss.
             # The log is retained for a peer that has just installed a snapshot, as long as the peer makes progress.
-            if progress.catch_up_progress_s is not None:
-                progress.catch_up_progress_s = now_s
+            if progress.catch_up_progress_s is not None or self._needs_snapshot(progress):
+                progress.catch_up_progress_s, progress.snapshot_report = now_s, None
             progress.acknowledge(ack.matched_index)
             progress.next_index = max(progress.next_index, ack.matched_index + 1)
             progress.is_trailing = self._is_trailing(progress)
@@ -438,16 +436,30 @@ class Leader:
 
         The existing snapshot, if any, is sufficient as long as the log still has all entries that follow it.
         """
-        return not self._is_usable(self.snapshot_source) and any(
-            map(self._is_awaiting_snapshot, self.progress.values())
-        )
+        return not self._is_usable(self._snapshots.source) and bool(self.list_snapshot_receivers())
+
+    def list_snapshot_receivers(self) -> list[str]:
+        """Return the responding peers that need a snapshot, and are not receiving one from a former leader."""
+        return [
+            peer
+            for peer, progress in self.progress.items()
+            if self._needs_snapshot(progress) and self._is_active(progress) and not self._find_report(progress)
+        ]
 
     def _is_usable(self, source: SnapshotSource | None) -> bool:
         """Return whether the log still has all entries that follow the snapshot."""
         return source is not None and source.id.index >= self._journal.base_index
 
-    def _is_awaiting_snapshot(self, progress: PeerProgress) -> bool:
-        return self._needs_snapshot(progress) and self._is_active(progress)
+    def _find_report(self, progress: PeerProgress) -> SnapshotAck | None:
+        """Return the peer's report of a former leader's snapshot, if this node can send the entries after it.
+
+        The peer repeats the report with each rejection, so a report expires when responses arrive without one.
+        """
+        report = progress.snapshot_report
+        if report is None or report.index < self._journal.base_index or not self._can_resume(progress):
+            return None
+        is_current = progress.last_response_s - progress.snapshot_report_s < _ACTIVE_HEARTBEATS * self._heartbeat_s
+        return report if is_current else None
 
     def _is_active(self, progress: PeerProgress) -> bool:
         """Return whether the peer has responded recently. No snapshot is created for a peer that has not."""
@@ -456,8 +468,8 @@ class Leader:
     def _can_resume(self, progress: PeerProgress) -> bool:
         """Return whether the peer has responded within ``SNAPSHOT_KEEP_MS``.
 
-        Until that time has passed, the leader keeps the peer's snapshot transfer and the log after it, so that a
-        briefly unreachable peer does not have to start again.
+        Until that time has passed, the leader keeps the log after the peer's snapshot, so that a briefly
+        unreachable peer does not have to start again.
         """
         return self._now_s - progress.last_response_s < limits.SNAPSHOT_KEEP_MS / 1000
 
@@ -471,12 +483,11 @@ class Leader:
         The entries that are being held for a trailing voter are kept too.
         """
         indexes = [progress.next_index - 1 for progress in self.progress.values() if progress.is_held]
-        for progress in self.progress.values():
-            if progress.snapshot_sender is not None:
-                last_progress_s, index = (
-                    progress.snapshot_sender.last_progress_s,
-                    progress.snapshot_sender.source.id.index,
-                )
+        for peer, progress in self.progress.items():
+            if (sender := self._snapshots.senders.get(peer)) is not None:
+                last_progress_s, index = sender.last_progress_s, sender.source.id.index
+            elif (report := self._find_report(progress)) is not None:
+                last_progress_s, index = progress.snapshot_report_s, report.index
             elif progress.catch_up_progress_s is not None and self._can_resume(progress):
                 last_progress_s, index = progress.catch_up_progress_s, progress.match_index
             else:
@@ -487,42 +498,30 @@ class Leader:
 
     def send_snapshots(self, now_s: float) -> None:
         """Start, continue or abandon each peer's snapshot transfer, and send the parts that are due. Raises OSError."""
-        for peer, progress in self.progress.items():
-            sender = progress.snapshot_sender
-            if sender is None and self.snapshot_source is None:
-                continue
-            # A peer restarts a transfer when the digest is wrong. If that keeps happening, withdraw the snapshot so
-            # that a new one is created.
-            keeps_restarting = sender is not None and sender.restarts > _SNAPSHOT_RESTARTS_MAX
-            if sender is not None and keeps_restarting and sender.source is self.snapshot_source:
-                self.snapshot_source = None
-            is_needed = self._needs_snapshot(progress) and self._can_resume(progress)
-            # Abandon the transfer if the peer no longer needs it, or if a different snapshot is now being offered.
-            if not is_needed or (sender is not None and sender.source is not self.snapshot_source):
-                sender = None
-            source = self.snapshot_source if self._is_usable(self.snapshot_source) else None
-            # A transfer survives a short silence of the peer, but a new one starts only if the peer is responding.
-            if sender is None and source is not None and self._is_awaiting_snapshot(progress):
-                sender = SnapshotSender(source, self._journal.membership.at(source.id.index), now_s)
-            progress.snapshot_sender = sender
-            while sender is not None:
-                part = sender.next_part(self.term, self._wall_ms, now_s, self._heartbeat_s, self._part_bytes)
-                if part is None:
-                    break
-                self._send(peer, part)
+        source, senders = self._snapshots.source, self._snapshots.senders
+        if source is None:
+            return
+        for peer, sender in list(senders.items()):
+            progress = self.progress.get(peer)
+            # A transfer from an earlier term continues until an acknowledgement shows that it is unnecessary.
+            if progress is None or (progress.match_index and not self._needs_snapshot(progress)):
+                del senders[peer]
+            else:
+                sender.last_response_s = max(sender.last_response_s, progress.last_response_s)
+        if self._is_usable(source):
+            for peer in self.list_snapshot_receivers():
+                if peer not in senders:
+                    senders[peer] = SnapshotSender(source, self._journal.membership.at(source.id.index), now_s)
+        self._snapshots.send_parts(self.term, self._wall_ms, now_s, is_leader=True)
 
     def _handle_snapshot_ack(self, peer: str, response: SnapshotAck, now_s: float) -> None:
-        """Advance a snapshot transfer, or resume log replication if the peer has the whole snapshot."""
+        """Record a peer's response or report, and resume log replication if the peer has the whole snapshot."""
         progress = self.progress[peer]
         progress.last_response_s = now_s
         # The peer now has everything up to the snapshot's index, which is equivalent to acknowledging those entries.
         if response.done:
             ack = Ack(self.term, sequence=0, round=0, wall_ms=response.wall_ms, matched_index=response.index)
             self._handle_ack(peer, ack, now_s)
-            if progress.snapshot_sender is not None and progress.snapshot_sender.source.id.index <= response.index:
-                progress.snapshot_sender = None
-                # Retain the entries after the snapshot while the peer fetches them.
-                progress.catch_up_progress_s = now_s
             # Sending entries was paused because the peer needed a snapshot.
             if not self._needs_snapshot(progress) and progress.is_paused:
                 self._report_next_index(peer, progress, now_s)
@@ -530,9 +529,8 @@ class Leader:
             return
         if progress.is_voter:
             self._syncobj.feed_keepalive(peer, now_s)  # The response counts toward PySyncObj's quorum check.
-        if progress.snapshot_sender is not None:
-            snapshot_id = SnapshotId(response.index, response.snapshot_term, response.size, response.digest)
-            progress.snapshot_sender.handle_ack(snapshot_id, response.offset, now_s)
+        if not response.digest:
+            progress.snapshot_report, progress.snapshot_report_s = response, now_s
 
     def find_most_up_to_date(self, among: Collection[str] | None = None) -> str:
         """Return the voter with the highest match index, optionally ``among`` the given ones. The latest response
@@ -589,21 +587,21 @@ class Leader:
         the responses of a peer that is still receiving data.
         """
         return {
-            peer: self._missing_bytes(progress)
+            peer: self._missing_bytes(peer, progress)
             for peer, progress in self.progress.items()
             if (progress.caught_up_s is None or self._needs_snapshot(progress))
             and self._now_s - progress.last_response_s < _PROGRESS_REPORT_TIMEOUT_S
         }
 
-    def _missing_bytes(self, progress: PeerProgress) -> int | None:
+    def _missing_bytes(self, peer: str, progress: PeerProgress) -> int | None:
         """Return how many bytes of snapshot and log the peer needs, or None if its transfer has not started."""
         if not self._needs_snapshot(progress):
             return self._journal.bytes_after(progress.match_index)
-        if progress.snapshot_sender is None:
-            return None
-        return progress.snapshot_sender.missing_bytes + self._journal.bytes_after(
-            progress.snapshot_sender.source.id.index
-        )
+        if (sender := self._snapshots.senders.get(peer)) is not None:
+            return sender.missing_bytes + self._journal.bytes_after(sender.source.id.index)
+        if (report := self._find_report(progress)) is not None:
+            return report.size - report.offset + self._journal.bytes_after(report.index)
+        return None
 
     # ---- reads -------------------------------------------------------------------------------------
 

@@ -152,7 +152,7 @@ class SnapshotPart:
 
     Attributes:
         snapshot_term: the term of entry ``index``.
-        size, digest: describe the whole snapshot.
+        size, digest: describe the whole snapshot, as in ``SnapshotId``.
         voters: the membership list at that entry, from ``voter_lists.pack``, or empty if there is none.
     """
 
@@ -168,10 +168,19 @@ class SnapshotPart:
 
 
 @attrs.frozen
+class ContinuedPart(SnapshotPart):
+    """A part from a node that started the transfer as the leader, and is not the leader any more."""
+
+
+@attrs.frozen
 class SnapshotAck:
     """A response with the next ``offset`` to send.
 
     ``done`` means that the follower durably has the snapshot's state.
+
+    Without a ``digest``, the message is a *report* that acknowledges nothing, and that a leader of 0.14.0 ignores. It
+    describes the snapshot that the follower is receiving from a former leader. An ``index`` of 0 rejects a
+    ``ContinuedPart``.
     """
 
     term: int
@@ -280,6 +289,7 @@ _KIND_NUMBERS: Final[dict[type[Any], int]] = {
     SnapshotPart: 11,
     SnapshotAck: 12,
     Removed: 13,
+    ContinuedPart: 14,
 }
 _KINDS: Final = {cls: _describe_kind(number, cls) for cls, number in _KIND_NUMBERS.items()}
 _BY_NUMBER: Final = {kind.number: kind for kind in _KINDS.values()}
@@ -410,7 +420,7 @@ def decode(data: bytes) -> Message:
         # The entries are sent as one flat list of alternating terms and payloads. Restore the pairs.
         flat = values[-1]
         values[-1] = tuple((flat[position], flat[position + 1]) for position in range(0, len(flat), 2))
-    elif kind.message_class is SnapshotPart and values[_VOTERS_POSITION]:
+    elif kind.message_class in (SnapshotPart, ContinuedPart) and values[_VOTERS_POSITION]:
         try:
             voter_lists.unpack(values[_VOTERS_POSITION])
         except ValueError as error:

@@ -6,7 +6,7 @@ import math
 from collections import deque
 
 from tq import limits
-from tq.raft.snapshot_sender import SnapshotSender
+from tq.raft.messages import SnapshotAck
 
 CAUGHT_UP_LAG_S = 1.0
 
@@ -36,7 +36,8 @@ class PeerProgress:
         "reset_sequence",
         "sent_round",
         "sequence",
-        "snapshot_sender",
+        "snapshot_report",
+        "snapshot_report_s",
         "target_index",
         "target_set_s",
     )
@@ -55,7 +56,9 @@ class PeerProgress:
         self.is_trailing = False  # The quorum did not need the peer's latest acknowledgement.
         self.hold_until_s = math.inf  # When the hold on a trailing voter's entries ends, if there is one.
         self.clients_until_s = -math.inf  # Until when the peer counts as having clients.
-        self.snapshot_sender: SnapshotSender | None = None
+        # The peer's latest report that a former leader is sending it a snapshot, and when that arrived.
+        self.snapshot_report: SnapshotAck | None = None
+        self.snapshot_report_s = -math.inf
         # After installing a snapshot, the peer fetches the later entries. This is when it last made progress on them,
         # or None if it is not doing so.
         self.catch_up_progress_s: float | None = None

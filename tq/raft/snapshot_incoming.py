@@ -16,8 +16,11 @@ from __future__ import annotations
 import errno
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
+
+import attrs
 
 from tq import limits
 from tq.raft.snapshots import (
@@ -50,6 +53,7 @@ class _PartialFile:
     Attributes:
         queue: The parts that are not written yet. The event loop appends, and the job removes.
         received_bytes: The bytes that are written or queued, or None until the file is open.
+        written_bytes: The bytes that have left the queue. The trailer is not written to the file.
         is_intact: Whether the whole file matches the digest, or None until it is written and synced.
     """
 
@@ -64,6 +68,7 @@ class _PartialFile:
         self._path = f"{DIRECTORY}/{snapshot_id.name}{PARTIAL_SUFFIX}"
         self._file: File | None = None
         self._digest = new_digest()
+        self._expected_digest = b"" if snapshot_id.has_trailer else snapshot_id.digest
         self._synced_bytes = 0
 
     def open(self) -> None:
@@ -83,7 +88,7 @@ class _PartialFile:
         file_size = file.size()
         # A file that is larger than the snapshot cannot be valid, so none of it is kept.
         unsynced_bytes = limits.SNAPSHOT_SYNC_BYTES + limits.SNAPSHOT_PART_BYTES
-        size = 0 if file_size > self.id.size else max(0, file_size - unsynced_bytes)
+        size = 0 if file_size > self.id.state_bytes else max(0, file_size - unsynced_bytes)
         if size < file_size:
             file.truncate(size)
         for chunk in read_chunks(file, size):
@@ -96,20 +101,28 @@ class _PartialFile:
         assert self._file is not None
         while self.queue and not self.is_cancelled:
             data = self.queue.popleft()
-            self._file.append(data)
-            self._digest.update(data)
+            room = max(0, self.id.state_bytes - self.written_bytes)
+            if state := data[:room]:
+                self._file.append(state)
+                self._digest.update(state)
+            self._expected_digest += data[room:]
             self.written_bytes += len(data)
             is_last = self.written_bytes == self.id.size
             if is_last or self.written_bytes - self._synced_bytes >= limits.SNAPSHOT_SYNC_BYTES:
                 self._file.sync()
                 self._synced_bytes = self.written_bytes
             if is_last:
-                self.is_intact = self._digest.digest() == self.id.digest
+                self.is_intact = self._digest.digest() == self._expected_digest
+
+    @property
+    def complete_id(self) -> SnapshotId:
+        """The ID of the file's contents, once it is intact."""
+        return attrs.evolve(self.id, size=self.id.state_bytes, digest=self._expected_digest)
 
     def publish(self) -> None:
         """Durably mark the snapshot as complete."""
         self.close()
-        self._disk.rename(self._path, complete_path(self.id))
+        self._disk.rename(self._path, complete_path(self.complete_id))
         self._disk.sync_directory(DIRECTORY)
 
     def close(self) -> None:
@@ -135,13 +148,22 @@ class IncomingSnapshot:
         self._publishing_id: SnapshotId | None = None
         self._jobs: deque[Callable[[], None]] = deque()  # The jobs that have not started, in order.
         self._is_running = False
-        self._may_have_partial_file = any(name.endswith(PARTIAL_SUFFIX) for name in disk.list(DIRECTORY))
+        names = [name for name in disk.list(DIRECTORY) if name.endswith(PARTIAL_SUFFIX)]
+        self._may_have_partial_file = bool(names)
+        self._interrupted_id: SnapshotId | None = None  # The partial file that the previous process left.
+        with suppress(IndexError, ValueError):  # A file with an invalid name is deleted like any outdated one.
+            self._interrupted_id = SnapshotId.from_name(names[-1].removesuffix(PARTIAL_SUFFIX))
 
     @property
     def path(self) -> str:
         """The path of the complete snapshot."""
         assert self.complete_id is not None
         return complete_path(self.complete_id)
+
+    @property
+    def partial_id(self) -> SnapshotId | None:
+        """The snapshot that is partly received, possibly by the previous process."""
+        return self._interrupted_id if self._partial is None else self._partial.id
 
     @property
     def progress(self) -> tuple[int, int] | None:
@@ -191,7 +213,7 @@ class IncomingSnapshot:
         """Start marking the received snapshot as complete. ``complete_id`` is set when that is durable."""
         assert self._partial is not None
         self._jobs.append(self._partial.publish)
-        self._publishing_id, self._partial, self._may_have_partial_file = self._partial.id, None, False
+        self._publishing_id, self._partial, self._may_have_partial_file = self._partial.complete_id, None, False
         self.poll()
 
     def abandon(self) -> None:
@@ -269,6 +291,7 @@ class IncomingSnapshot:
         return self._partial.write_queued if self._partial is not None and self._partial.queue else None
 
     def _close_partial(self) -> None:
+        self._interrupted_id = None
         if self._partial is not None:
             self._partial.is_cancelled = True
             self._jobs.append(self._partial.close)

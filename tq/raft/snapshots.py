@@ -1,7 +1,9 @@
 """Snapshot identifiers, snapshot sources, and the files of received snapshots.
 
-- A snapshot is the state after entry ``index``, as a byte stream whose format the store defines. Its size and digest
-  are known before the first byte is sent, so it can be verified even if its parts came from different leaders.
+- A snapshot is the state after entry ``index``, as a byte stream whose format the store defines. Two nodes' streams
+  differ even at the same index, so all parts must come from one node.
+- The stream ends with its digest, the *trailer*, so that the sender reads its store only once. Until then, a random tag
+  identifies the snapshot. Nodes of 0.14.0 instead need the digest before the first byte, and send it that way.
 - Parts are appended to a file whose name contains the whole snapshot id (``snapshot_incoming.py``).
 - **A snapshot is complete once it is verified, synced and durably renamed.** The installation must then be finished:
   the log is reset to start after ``index``, the store installs the state, and the file is removed. A node that finds
@@ -11,7 +13,7 @@
 
 The file names are:
 
-    snapshot/<index>-<term>-<size>-<digest>.part    being received
+    snapshot/<index>-<term>-<size>-<tag>.part       being received
     snapshot/<index>-<term>-<size>-<digest>.whole   complete, and waiting to be installed
 """
 
@@ -31,6 +33,7 @@ from tq.system import Disk, File
 
 DIRECTORY = "snapshot"
 DIGEST_BYTES = 32
+TAG_BYTES = 16
 PARTIAL_SUFFIX, COMPLETE_SUFFIX = ".part", ".whole"
 
 
@@ -40,14 +43,23 @@ class SnapshotId:
 
     Attributes:
         index, term: identify the last entry that the snapshot includes.
-        size: its length in bytes.
-        digest: the BLAKE2b-256 digest of its bytes.
+        size: its length in bytes, including any trailer.
+        digest: the BLAKE2b-256 digest of its bytes, or a tag of ``TAG_BYTES`` if the digest is in a trailer.
     """
 
     index: int
     term: int
     size: int
     digest: bytes
+
+    @property
+    def has_trailer(self) -> bool:
+        return len(self.digest) == TAG_BYTES
+
+    @property
+    def state_bytes(self) -> int:
+        """The length without the trailer."""
+        return self.size - DIGEST_BYTES if self.has_trailer else self.size
 
     @property
     def name(self) -> str:

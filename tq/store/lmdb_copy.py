@@ -33,7 +33,7 @@ from tq.store.finding import StoredFinding
 from tq.store.lmdb_file import CORRUPTION_ERRORS, build_corruption_error
 from tq.store.lmdb_pages import CorruptPage, Pages, find_headers
 from tq.store.lmdb_rows import Database, read_batches
-from tq.store.lmdb_verify import verify_commit
+from tq.store.lmdb_verify import verify_commit, verify_for_copy
 from tq.store.store import CopyAborted, CopyFailed, RowPosition
 from tq.store.tables import Table
 from tq.store.txn import Pair
@@ -83,13 +83,16 @@ class LmdbCopy:
         self._error: lmdb.Error | None = None  # The error that ended the copying thread, if any.
         self._is_complete = False  # The thread has written the whole copy to the pipe.
 
+    def measure(self) -> int:
+        return next(self._read_pages(lambda pages: iter([pages.measure_compacted()])))
+
     def verify(self) -> Iterator[int]:
-        for size, _position in self._run_steps(self._verify_pages(RowPosition())):
+        for size in self._read_pages(verify_for_copy):
             yield size
             self._aborted.wait(VERIFY_PAUSE_S)
 
     def verify_part(self, start: RowPosition, size: int) -> RowPosition | None:
-        for step_bytes, position in self._run_steps(self._verify_pages(start)):
+        for step_bytes, position in self._read_pages(lambda pages: verify_commit(pages, start)):
             if (size := size - step_bytes) <= 0:
                 return position
             self._aborted.wait(VERIFY_PAUSE_S)
@@ -101,10 +104,15 @@ class LmdbCopy:
             for batch in self._run_steps(read_batches(self._txn, self._databases, table)):
                 yield table, batch.to_rows()
 
-    def _verify_pages(self, start: RowPosition) -> Iterator[tuple[int, RowPosition]]:
-        if self._header is None:
-            raise CorruptPage("the header of the last commit is invalid")
-        yield from verify_commit(Pages(self._file, self._header), start)
+    def _read_pages(self, read: Callable[[Pages], Iterator[_Step]]) -> Iterator[_Step]:
+        """Yield the steps of ``read``, which parses the checkpoint's pages without LMDB."""
+
+        def start() -> Iterator[_Step]:
+            if self._header is None:
+                raise CorruptPage("the header of the last commit is invalid")
+            yield from read(Pages(self._file, self._header))
+
+        return self._run_steps(start())
 
     def _run_steps(self, steps: Iterator[_Step]) -> Iterator[_Step]:
         """Yield from ``steps``, and keep the transaction from ending during each one."""

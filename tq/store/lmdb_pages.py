@@ -72,9 +72,14 @@ def _is_valid(header: Header) -> bool:
 
 
 class Pages:
-    """The pages of the commit that ``header`` describes. The methods raise OSError if the disk fails."""
+    """The pages of the commit that ``header`` describes. The methods raise OSError if the disk fails.
+
+    Attributes:
+        strictly_read_bytes: The size of the pages that ``read_rows_strictly`` has read.
+    """
 
     def __init__(self, file: File, header: Header) -> None:
+        self.strictly_read_bytes = 0
         self._file = file
         self._header = header
         self._page_bytes = header.page_bytes
@@ -87,6 +92,19 @@ class Pages:
     def measure(self, tree: Tree) -> int:
         """Return the size of a tree's pages in bytes."""
         return (tree.branch_pages + tree.leaf_pages + tree.overflow_pages) * self._header.page_bytes
+
+    def measure_compacted(self) -> int:
+        """Return the size of a compacted copy, computed as LMDB does. Raises CorruptPage."""
+        free_tree = Tree(*_TREE.unpack_from(self._header.fields, _FREE_TREE_AT))
+        free_pages = 0
+        for row in self._read_tree(_FREE_TREE_AT):
+            if row is None or len(row[1]) < _NUMBER.size:
+                raise CorruptPage("the list of free pages is invalid")
+            free_pages += _NUMBER.unpack_from(row[1])[0]
+        size = self.file_bytes - free_pages * self._page_bytes - self.measure(free_tree)
+        if size <= 0:
+            raise CorruptPage("the list of free pages is longer than the file")
+        return size
 
     def list_tables(self) -> dict[bytes, Tree]:
         """Return the readable tables by name."""
@@ -139,6 +157,7 @@ class Pages:
             if page is None or depth > _DEPTH_MAX or max(page.node_offsets) + _NODE.size > len(page.data):
                 raise CorruptPage(f"page {number} is invalid")
             data, offsets = page.data, page.node_offsets
+            self.strictly_read_bytes += len(data)
             nodes = [(offset + _NODE.size, *_NODE.unpack_from(data, offset)) for offset in offsets]
             keys = [data[start : start + key_size] for start, _size, _flags, key_size in nodes]
             if not page.is_leaf:
@@ -166,6 +185,7 @@ class Pages:
             stored_number, flags, count = _OVERFLOW_PAGE.unpack_from(data)
             fits = len(data) <= count * self._page_bytes and number + count <= self._page_count
             if stored_number == number and flags == _OVERFLOW and fits:
+                self.strictly_read_bytes += count * self._page_bytes
                 return data[_PAGE.size :]
         raise CorruptPage(f"the large value at page {number} is invalid")
 

@@ -25,16 +25,34 @@ def verify_commit(pages: Pages, start: RowPosition) -> Iterator[tuple[int, RowPo
 
     Raises CorruptPage or OSError.
     """
-    trees = pages.list_tables()
-    if trees.keys() != set(map(lmdb_file.table_name, Table)) or any(tree.flags for tree in trees.values()):
-        raise CorruptPage("the list of tables is invalid")
-    if start == RowPosition() and not pages.has_readable_free_list():
-        raise CorruptPage("the list of free pages is invalid")
-    has_checksums = FORMAT_ROW in pages.read_rows_strictly(trees[lmdb_file.table_name(Table.META)])
+    trees, has_checksums = _verify_roots(pages, with_free_list=start == RowPosition())
     for table in Table:
         if table >= start.table:
             tree, after = trees[lmdb_file.table_name(table)], start.key if table == start.table else b""
             yield from _verify_table(pages, table, tree, after, has_checksums=has_checksums)
+
+
+def verify_for_copy(pages: Pages) -> Iterator[int]:
+    """Verify all rows in the order in which LMDB copies them, and yield the size of the pages of each short step.
+
+    Raises CorruptPage or OSError.
+    """
+    trees, has_checksums = _verify_roots(pages, with_free_list=True)
+    counted_bytes = pages.strictly_read_bytes
+    for table in sorted(Table, key=lmdb_file.table_name):
+        for _step in _verify_table(pages, table, trees[lmdb_file.table_name(table)], b"", has_checksums=has_checksums):
+            yield pages.strictly_read_bytes - counted_bytes
+            counted_bytes = pages.strictly_read_bytes
+
+
+def _verify_roots(pages: Pages, *, with_free_list: bool) -> tuple[dict[bytes, Tree], bool]:
+    """Return the tables by name, and whether their rows have checksums."""
+    trees = pages.list_tables()
+    if trees.keys() != set(map(lmdb_file.table_name, Table)) or any(tree.flags for tree in trees.values()):
+        raise CorruptPage("the list of tables is invalid")
+    if with_free_list and not pages.has_readable_free_list():
+        raise CorruptPage("the list of free pages is invalid")
+    return trees, FORMAT_ROW in pages.read_rows_strictly(trees[lmdb_file.table_name(Table.META)])
 
 
 def _verify_table(

@@ -239,6 +239,11 @@ class MemoryCopy:
         self._on_close = on_close  # Removes the copy from the store's list of open copies.
         self._chunks: list[bytes] | None = None  # The unread chunks, last first. The first read creates them.
 
+    def measure(self) -> int:
+        if self.is_aborted:
+            raise CopyAborted
+        return sum(map(len, self._serialize()))
+
     def verify(self) -> Iterator[int]:
         return iter(())
 

@@ -25,6 +25,7 @@ from typing import Final, NamedTuple, Protocol
 
 from attrs import frozen
 
+from tq import limits
 from tq.errors import DataDamaged, StorageFailed
 from tq.store.tables import Table
 from tq.store.txn import Txn
@@ -34,6 +35,8 @@ APPLIED_INDEX: Final = b"applied_index"  # META: the last entry in the checkpoin
 STORE_FORMAT_KEY: Final = b"store.format"  # META: STORE_FORMAT, 4 bytes, big-endian
 STORE_FORMAT: Final = 2  # Every row has a checksum.
 KEY_BYTES_MAX: Final = 511  # LMDB's limit
+VERIFY_AHEAD_BYTES: Final = 128 * limits.MIB
+"""The lead of a copy's verification. LMDB works two buffers ahead of its reader, and each can end in a large row."""
 READERS_MAX: Final = 32
 
 
@@ -89,10 +92,15 @@ class StoreCopy(Protocol):
     def applied_index(self) -> int:
         """The index of the last log entry whose effects the copy contains."""
 
-    def verify(self) -> Iterator[int]:
-        """Check every row of the copy, and yield the bytes that each short step has checked.
+    def measure(self) -> int:
+        """Return the stream's length without reading it, on the thread that reads. Raises the errors of ``verify``."""
+        ...
 
-        Do this before the first ``read``, on the same thread. Raises CopyAborted or DataDamaged.
+    def verify(self) -> Iterator[int]:
+        """Check every row in the order of the stream, and yield how many of its bytes each short step has checked.
+
+        A corrupt row can crash ``read``, which works ahead. Stay ``VERIFY_AHEAD_BYTES`` ahead of it, on the same
+        thread. Raises CopyAborted or DataDamaged.
         """
         ...
 

@@ -30,7 +30,7 @@ def test_rebuilt_broker_catches_up_and_forms_quorum(is_cut: bool) -> None:
     cluster.start_all()
     leader, lost, other = leader_and_followers(cluster)
     script_client = ScriptClient(cluster, leader)
-    for number in range(30):
+    for number in range(60):
         script_client.submit(number)
     lose_disk(cluster, lost)
     cluster.run(3_000)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import pytest
 
 from tests.simulation.cluster.three_brokers import NAMES, Brokers
@@ -121,7 +123,8 @@ def test_leader_with_a_finding_lets_an_intact_node_send_the_snapshot(
     store = brokers[damaged].store
     open_copy = store.copy
 
-    def verify() -> None:
+    def verify() -> Iterator[int]:
+        yield 1
         store.finding = "a bad row"
         raise DataDamaged(store.finding)
 

@@ -361,7 +361,7 @@ MUTANTS = (
     # ---- snapshots ----------------------------------------------------------------------------------------
     mutant(
         "a snapshot's digest is not verified",
-        ("snapshot_incoming.py", "is_intact = self._digest.digest() == self.id.digest", "is_intact = True"),
+        ("snapshot_incoming.py", "is_intact = self._digest.digest() == self._expected_digest", "is_intact = True"),
     ),
     mutant(
         "a corrupt snapshot is installed on startup",

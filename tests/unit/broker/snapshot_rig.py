@@ -10,6 +10,7 @@ from tq.raft.commit_queue import PendingSnapshot
 from tq.raft.snapshots import DIRECTORY, SnapshotId, SnapshotSource
 from tq.sim.clock import VirtualClock
 from tq.sim.disk import SimDisk
+from tq.sim.random import SeededRandom
 from tq.store.memory import MemoryStore
 from tq.store.tables import Table
 
@@ -44,6 +45,7 @@ class FakeNode:
         self.journal = self.commit_queue = self.incoming_snapshot = self
         self.wants_snapshot = False
         self.leader_term = 7
+        self.receivers = ["n2"]
         self.base_index = 3
         self.offers: list[SnapshotSource | None] = []
         self.pending_snapshot: PendingSnapshot | None = None
@@ -57,6 +59,9 @@ class FakeNode:
     def term_at(self, index: int) -> int:
         assert index >= self.base_index, "the index is already compacted"
         return 5
+
+    def list_snapshot_receivers(self) -> list[str]:
+        return self.receivers
 
     def offer_snapshot(self, source: SnapshotSource | None) -> None:
         self.offers.append(source)
@@ -105,6 +110,7 @@ class SnapshotRig:
             store=self.store,
             disk=self.disk,
             clock=self.clock,
+            random=SeededRandom(1),
             new_background=self.new_background,
             wake=self.wake,
             log=self.log,

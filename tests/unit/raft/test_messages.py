@@ -14,6 +14,7 @@ from tq.raft.log.voter_lists import MembershipList, pack
 from tq.raft.messages import (
     Ack,
     Append,
+    ContinuedPart,
     Lost,
     PreVote,
     PreVoteReply,
@@ -44,6 +45,7 @@ ONE_OF_EACH = [
     Lost(5, 12),
     SnapshotPart(5, 1_700_000_000_000, 12, 4, 9_000, bytes(32), pack(MembershipList(7, ("a", "b"))), 4_096, b"data"),
     SnapshotPart(5, 1_700_000_000_000, 12, 4, 9_000, bytes(32), b"", 4_096, b""),
+    ContinuedPart(5, 1_700_000_000_000, 12, 4, 9_000, bytes(16), pack(MembershipList(7, ("a", "b"))), 0, b"data"),
     Removed(5, 12),
     SnapshotAck(5, 1_700_000_000_000, 12, 4, 9_000, bytes(32), 4_100, False),
 ]

@@ -17,7 +17,7 @@ from tq.errors import DataDamaged, InternalError
 from tq.raft import snapshot_incoming
 from tq.raft.log.recovery import open_journal
 from tq.raft.log.voter_lists import MembershipList, pack
-from tq.raft.messages import Append, Reject, SnapshotAck, SnapshotPart, Stale, encode
+from tq.raft.messages import Append, ContinuedPart, Reject, SnapshotAck, SnapshotPart, Stale, encode
 from tq.raft.pysyncobj_adapter import Role
 from tq.raft.snapshot_incoming import IncomingSnapshot
 from tq.raft.snapshots import DIRECTORY, SnapshotId, new_digest
@@ -100,6 +100,21 @@ def test_transfer_resumes_after_power_loss(disk, small_parts, seed):
     assert 1400 <= offset <= 1800
     incoming.write_part(id_of(), offset, DATA[offset:])
     assert finish(incoming)
+
+
+def with_trailer(index: int = 50, term: int = 3) -> tuple[SnapshotId, bytes]:
+    return SnapshotId(index, term, len(DATA) + 32, b"t" * 16), DATA + id_of().digest
+
+
+@pytest.mark.parametrize("cut", [1, 31, 32, 33])
+@pytest.mark.parametrize("is_intact", [False, True])
+def test_trailer_is_verified_and_leaves_the_same_file_as_a_leading_digest(disk, cut, is_intact):
+    snapshot, stream = with_trailer()
+    incoming = IncomingSnapshot(disk)
+    incoming.write_part(snapshot, 0, stream[:-cut])
+    incoming.write_part(snapshot, len(stream) - cut, stream[-cut:] if is_intact else bytes(cut))
+    assert finish(incoming) is is_intact
+    assert (incoming.complete_id, read_pending_snapshot(disk)) == ((id_of(), DATA) if is_intact else (None, None))
 
 
 def test_chunks_share_a_sync(disk, small_parts, monkeypatch):
@@ -479,6 +494,46 @@ def test_snapshot_membership_survives_restart():
     incoming.on_installed()
     harness.disk.power_loss(SeededRandom(1))
     assert ScriptedPeers(disk=harness.disk, floor=50).node.membership.voters == ("n1", "n2", "n7")
+
+
+def continued(offset: int, data: bytes, snapshot: SnapshotId, *, term: int) -> ContinuedPart:
+    return ContinuedPart(*attrs.astuple(part(offset, data, snapshot, term=term)))
+
+
+def test_only_the_leader_can_start_a_transfer():
+    harness, incoming = follower()
+    snapshot, stream = with_trailer()
+    harness.receive("n2", continued(0, stream, snapshot, term=5))
+    assert (harness.only_sent(SnapshotAck).index, incoming.is_busy, harness.node.leader_id) == (0, False, None)
+
+
+def test_former_leader_finishes_its_transfer_without_counting_as_the_leader():
+    harness, incoming = follower()
+    snapshot, stream = with_trailer()
+    harness.receive("n2", part(0, stream[:100], snapshot))
+    harness.sent()
+    harness.receive("n3", append(6, 70, 6))
+    [report, rejection] = [message for peer, message in harness.sent() if peer == "n3"]
+    assert (report.index, report.offset, report.digest, report.done, type(rejection)) == (50, 100, b"", False, Reject)
+    harness.receive("n2", continued(100, stream[100:200], snapshot, term=6))
+    assert (harness.node.leader_id, harness.node.recovery_index) == ("n3", 50)
+    harness.receive("n2", continued(200, stream[200:], snapshot, term=6))
+    harness.sync()
+    assert (incoming.complete_id, harness.journal.base_index) == (id_of(), 50)
+    for index, recovery_index in ((51, 51), (52, None)):
+        harness.receive("n3", append(6, index - 1, 3 if index == 51 else 6, ((6, b"\x01x"),), commit=52))
+        harness.sync()
+        assert harness.node.recovery_index == recovery_index
+
+
+def test_former_leader_gets_a_keepalive_while_the_disk_is_busy():
+    harness, incoming = follower()
+    incoming.background = runner = HeldRunner()
+    runner.is_held = True
+    snapshot, _stream = with_trailer()
+    harness.receive("n2", part(0, b"", snapshot), continued(0, b"", snapshot, term=6))
+    answer = harness.only_sent(SnapshotAck)
+    assert (answer.index, answer.digest) == (50, b"")
 
 
 def test_chunks_from_lower_term_are_dropped():

@@ -16,6 +16,7 @@ from tq.broker.core.requester import Requester
 from tq.broker.replica.applier import Applier, LogEntry
 from tq.broker.replica.backups import BackupManager
 from tq.broker.replica.events import EventStream
+from tq.broker.replica.log_retention import LogRetention
 from tq.broker.replica.log_time import LogTime
 from tq.broker.replica.result_waiters import WaitRegistry
 from tq.broker.replica.snapshots import SnapshotManager
@@ -74,6 +75,7 @@ class Replica:
         self.events.start(applier.applied_index)
         self.waits = WaitRegistry(context.deadlines)
         self.snapshots = SnapshotManager(context, on_replaced, is_disputed)
+        self.log_retention = LogRetention(context)
         self.backups = BackupManager(context, lambda: applier.applied_index)
         self.scan = StoreScan(context)
 
@@ -122,14 +124,11 @@ class Replica:
         self._compact_log()
 
     def _compact_log(self) -> None:
-        """Compact the Raft log once after each checkpoint.
-
-        ``compactable_index`` may lower the limit, to keep the entries that a follower needs after its snapshot.
-        """
+        """Compact the Raft log once after each checkpoint, except for the entries that other members need."""
         index = self._context.store.checkpointed_index
         if index > self._compacted_for_index:
             self._compacted_for_index = index
-            self._context.node.compact(self.snapshots.compactable_index(index))
+            self.log_retention.compact(self.snapshots.compactable_index(index))
 
     @property
     def is_idle(self) -> bool:

@@ -1,8 +1,12 @@
 """Serves one state of the store as a byte stream, for snapshots and backups, without writing it to disk.
 
-A receiver needs the size and digest before the data. A copy yields the same bytes every time it is read, so a stream
-reads it once to measure it (*preparation*), and again for each receiver. Background threads do all reading, so a slow
-disk never blocks the event loop. The preparation first verifies every row, so that corruption never leaves this node.
+Background threads do all reading, so a slow disk never blocks the event loop. Every row is verified before it is
+copied, so that corruption never leaves this node. There are two kinds of streams:
+
+- A stream *with a trailer* ends with its digest. Its *preparation* only computes its size. The verification runs just
+  ahead of the copy, which therefore finds the pages in the page cache, so the disk reads the store once per receiver.
+- Backup clients and nodes of 0.14.0 need the digest before the data. A copy yields the same bytes every time it is
+  read, so the preparation verifies it and then reads it for its digest. It is read again for each receiver.
 
 A stream has no time limit. It fails if it stops making progress, or if it endangers the disk: the store cannot reuse
 the pages that it frees while a copy is open, so its file grows with every checkpoint.
@@ -14,7 +18,7 @@ space.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from typing import Final
 
@@ -24,8 +28,8 @@ from tq.broker.core.context import NodeContext
 from tq.errors import BrokerUnavailable, DataDamaged, DiskFull
 from tq.model.status import ByteProgress
 from tq.observability.progress import estimate_progress
-from tq.raft.snapshots import new_digest
-from tq.store.store import CopyAborted, CopyFailed, StoreCopy
+from tq.raft.snapshots import DIGEST_BYTES, new_digest
+from tq.store.store import VERIFY_AHEAD_BYTES, CopyAborted, CopyFailed, StoreCopy
 
 READ_AHEAD_BYTES: Final = 8 * limits.MIB
 KEEP_BEHIND_BYTES: Final = (limits.SNAPSHOT_PARTS_MAX + 1) * limits.SNAPSHOT_PART_BYTES
@@ -40,7 +44,7 @@ class _Cursor:
     The event loop sets the wanted range. A background job reads the copy until it reaches the end of that range.
     """
 
-    def __init__(self, copy: StoreCopy, background: BackgroundRunner) -> None:
+    def __init__(self, copy: StoreCopy, background: BackgroundRunner, *, has_trailer: bool) -> None:
         self.copy = copy
         self.receiver: object = None
         self.last_used_ms = 0
@@ -52,6 +56,10 @@ class _Cursor:
         self._chunks: list[tuple[int, bytes]] = []  # (offset, data). The job appends, and the event loop deletes.
         self._position = 0  # The offset of the copy's next byte.
         self._wanted_start = self._wanted_end = 0
+        self._size = 0  # The stream's length, including any trailer.
+        # With a trailer, these are the remaining steps of the verification, and the digest up to the position.
+        self._verification: Iterator[int] = copy.verify() if has_trailer else iter(())
+        self._hasher = new_digest() if has_trailer else None
 
     def poll(self) -> bool:
         """Return whether no job is running. Raises the error of a job that has failed."""
@@ -77,13 +85,15 @@ class _Cursor:
         self.copy.rewind()
 
     def read(self, offset: int, count: int, size: int) -> bytes:
-        """Return as much of the range as is in memory, and move the wanted range there. The copy has ``size`` bytes."""
+        """Return as much of the range as is in memory, and move the wanted range there. The total is ``size``."""
+        self._size = size
         if offset < self._wanted_start:
             if self._is_running:
                 self._wanted_end = 0  # This ends the job.
                 return b""
             self._chunks.clear()
             self._position = self._wanted_start = 0
+            self._hasher = self._hasher and new_digest()
             self.start(self.copy.rewind)
         self._wanted_start = max(self._wanted_start, offset - KEEP_BEHIND_BYTES)
         self._wanted_end = min(size, offset + count + READ_AHEAD_BYTES)
@@ -100,13 +110,29 @@ class _Cursor:
 
     def _fill(self) -> None:
         while not self._is_stopping and self._position < self._wanted_end:
-            data = self.copy.read()
-            if not data:
-                raise CopyFailed("the copy of the store became shorter when it was read again")
+            if (
+                self.verified_bytes < self._position + VERIFY_AHEAD_BYTES
+                and (size := next(self._verification, None)) is not None
+            ):
+                self.verified_bytes += size
+                self.read_bytes += size
+                continue
+            data = self._read_next()
             if self._position + len(data) > self._wanted_start:
                 self._chunks.append((self._position, data))
             self._position += len(data)
             self.read_bytes += len(data)
+
+    def _read_next(self) -> bytes:
+        """Return the bytes at the position. The trailer follows only a copy that has ended without an error."""
+        data = self.copy.read()
+        remaining_bytes = self._size - self._position - (0 if self._hasher is None else DIGEST_BYTES)
+        if len(data) > remaining_bytes or (remaining_bytes and not data):
+            raise CopyFailed("the copy of the store does not have the size that was measured")
+        if self._hasher is None:
+            return data
+        self._hasher.update(data)
+        return data or self._hasher.digest()
 
     def try_close(self) -> bool:
         """Take the next step toward closing the copy without waiting for the disk, and return whether it is closed."""
@@ -134,16 +160,18 @@ class StoreStream:
 
     Attributes:
         index: The last log entry that the state includes.
-        size: The stream's length in bytes. It is final once ``digest`` is set.
-        digest: The stream's digest, or None during preparation.
+        size: The stream's length in bytes. It is final once ``is_prepared`` is set.
+        digest: The stream's digest, or None during preparation and if it is in the trailer.
         failure: Why the stream has ended early, or None.
         file_bytes_at_start: The size of the store's file when the stream was opened.
     """
 
-    def __init__(self, context: NodeContext, cursors: Sequence[_Cursor], stall_ms: int) -> None:
+    def __init__(self, context: NodeContext, cursors: Sequence[_Cursor], stall_ms: int, *, has_trailer: bool) -> None:
         statistics = context.store.statistics()
         self.index = cursors[0].copy.applied_index
         self.size = 0
+        self.has_trailer = has_trailer
+        self.is_prepared = False
         self.digest: bytes | None = None
         self.failure: BrokerUnavailable | DataDamaged | DiskFull | None = None
         self.file_bytes_at_start = statistics.file_bytes
@@ -156,7 +184,7 @@ class StoreStream:
         self._served_offset = 0  # The highest offset that was served.
         self._last_progress = 0
         self._started_ms = self._last_progress_ms = self._clock.monotonic_ms()
-        cursors[0].start(lambda: cursors[0].read_all(self._measure))
+        cursors[0].start(self._prepare)
 
     @property
     def age_ms(self) -> int:
@@ -165,9 +193,9 @@ class StoreStream:
     @property
     def preparation(self) -> ByteProgress | None:
         """The progress of the preparation, or None once it has finished. The total is an estimate."""
-        if self.digest is not None:
+        if self.is_prepared:
             return None
-        # The preparation has two passes. The first counts only keys and values, so it stays below the copy's size.
+        # The preparation has two passes. The first omits a few pages, so it stays below the copy's size.
         done_bytes = max(self.size, (self._cursors[0].verified_bytes + self.size) // 2)
         return estimate_progress(done_bytes, self._expected_bytes, self.age_ms)
 
@@ -177,7 +205,7 @@ class StoreStream:
         ``receiver`` identifies the caller. Moving back by more than ``KEEP_BEHIND_BYTES`` rereads the copy from its
         start.
         """
-        if self.digest is None or self.is_closed:
+        if not self.is_prepared or self.is_closed:
             return None
         if offset >= self.size:
             return b""
@@ -209,8 +237,9 @@ class StoreStream:
         try:
             for cursor in self._cursors:
                 if cursor.poll():
-                    if self.digest is None and cursor is self._cursors[0]:
-                        self.digest = self._hasher.digest()
+                    if not self.is_prepared and cursor is self._cursors[0]:
+                        self.is_prepared = True
+                        self.digest = None if self.has_trailer else self._hasher.digest()
                     cursor.read_ahead()
         except CopyAborted:
             self._fail("the store was replaced or had to enlarge its memory map")
@@ -231,6 +260,13 @@ class StoreStream:
     def close(self) -> None:
         """End the stream. Its copies are released in the background."""
         self.is_closed = True
+
+    def _prepare(self) -> None:
+        """Determine the size, and the digest unless it is in the trailer. This is a background job."""
+        if self.has_trailer:
+            self.size = self._cursors[0].copy.measure() + DIGEST_BYTES
+        else:
+            self._cursors[0].read_all(self._measure)
 
     def _measure(self, data: bytes) -> None:
         self._hasher.update(data)
@@ -256,12 +292,13 @@ class StoreStreams:
     def is_busy(self) -> bool:
         return bool(self._cursors)
 
-    def open(self, *, receivers: int, stall_ms: int) -> StoreStream:
+    def open(self, *, receivers: int, stall_ms: int, has_trailer: bool = False) -> StoreStream:
         """Start preparing a stream of the store's last commit.
 
         Args:
             receivers: How many receivers can read at different offsets. Any others wait.
             stall_ms: How long the stream may go without progress.
+            has_trailer: Whether the stream ends with its digest.
 
         Raises:
             Backpressure: The store has too many open copies.
@@ -274,9 +311,9 @@ class StoreStreams:
         with ExitStack() as undo:
             cursors = []
             for _ in range(receivers):  # Nothing is committed in between, so all copies have the same state.
-                cursors.append(_Cursor(context.store.copy(), context.new_background()))
+                cursors.append(_Cursor(context.store.copy(), context.new_background(), has_trailer=has_trailer))
                 undo.callback(cursors[-1].close)
-            stream = StoreStream(context, cursors, stall_ms)
+            stream = StoreStream(context, cursors, stall_ms, has_trailer=has_trailer)
             undo.pop_all()
         self._cursors[stream] = cursors
         return stream

@@ -12,7 +12,8 @@ from tests.unit.broker.snapshot_rig import SnapshotRig
 from tq import limits
 from tq.broker.replica import store_streams
 from tq.broker.replica.store_streams import StoreStreams
-from tq.errors import DiskFull
+from tq.errors import DataDamaged, DiskFull
+from tq.store import lmdb_file, lmdb_verify
 from tq.store.lmdb_store import LmdbStore
 from tq.store.tables import Table
 from tq.system import RealDisk
@@ -34,8 +35,8 @@ class StreamRig(SnapshotRig):
             self.store.txn.put(Table.TASKS, b"%d" % number, os.urandom(PART))
         self.store.checkpoint(self.store.checkpointed_index + 1)
 
-    def open(self, receivers=1):
-        stream = self.streams.open(receivers=receivers, stall_ms=STALL_MS)
+    def open(self, receivers=1, *, has_trailer=False):
+        stream = self.streams.open(receivers=receivers, stall_ms=STALL_MS, has_trailer=has_trailer)
         self.streams.tick()
         return stream
 
@@ -57,11 +58,19 @@ def rig(tmp_path, monkeypatch):
     rig.store.close()
 
 
-def test_receivers_read_at_any_offset_while_the_store_changes(rig):
-    stream, whole = rig.open(receivers=2), b""
+def read_all(rig, stream) -> bytes:
+    whole = b""
     while data := rig.read(stream, "first", len(whole)):
         whole += data
-    assert (len(whole), blake2b(whole, digest_size=32).digest()) == (stream.size, stream.digest)
+    return whole
+
+
+@pytest.mark.parametrize("has_trailer", [False, True])
+def test_receivers_read_at_any_offset_while_the_store_changes(rig, has_trailer):
+    stream = rig.open(receivers=2, has_trailer=has_trailer)
+    whole = read_all(rig, stream)
+    state, digest = (whole[:-32], whole[-32:]) if has_trailer else (whole, stream.digest)
+    assert (len(whole), blake2b(state, digest_size=32).digest()) == (stream.size, digest)
     rig.write()
     chance = random.Random(1)
     for _ in range(60):
@@ -69,6 +78,38 @@ def test_receivers_read_at_any_offset_while_the_store_changes(rig):
         data = rig.read(stream, chance.choice(["first", "second"]), offset)
         assert data
         assert data == whole[offset : offset + len(data)]
+
+
+def test_size_is_known_in_advance_for_any_history_of_the_store(rig):
+    chance = random.Random(1)
+    for _ in range(8):
+        for _ in range(300):
+            table, key = chance.choice([Table.TASKS, Table.SPECS, Table.KEYS]), b"%d" % chance.randrange(200)
+            if chance.random() < 0.4:
+                rig.store.txn.delete(table, key)
+            else:
+                rig.store.txn.put(table, key, bytes(chance.choice([1, 500, 5_000, 30_000])))
+        rig.store.checkpoint(rig.store.checkpointed_index + 1)
+        stream = rig.open(has_trailer=True)
+        assert (len(read_all(rig, stream)), stream.failure) == (stream.size, None)
+        stream.close()
+
+
+def test_verification_runs_just_ahead_and_stops_the_stream_before_a_corrupt_row(rig, tmp_path, monkeypatch):
+    """The corrupt row is in the table that LMDB copies last."""
+    monkeypatch.setattr(store_streams, "VERIFY_AHEAD_BYTES", 2 * limits.MIB)
+    monkeypatch.setattr(lmdb_verify, "BATCH_BYTES_MAX", PART)
+    rig.store.add_checksums_if_small()
+    marker = b"corrupt me" * 10
+    rig.store.txn.put(max(Table, key=lmdb_file.table_name), b"\xff", marker)
+    rig.store.checkpoint(rig.store.checkpointed_index + 1)
+    with (tmp_path / "store" / lmdb_file.FILE_NAME).open("r+b") as file:
+        file.seek(file.read().index(marker))
+        file.write(b"C")
+    stream = rig.open(has_trailer=True)
+    sent = read_all(rig, stream)
+    assert isinstance(stream.failure, DataDamaged)
+    assert limits.MIB < len(sent) < stream.size - limits.MIB
 
 
 def test_further_receiver_waits_for_an_unused_cursor(rig):
