@@ -25,6 +25,7 @@ from tests.simulation.cluster import (
     membership_scenario,
     node_power_loss,
     raft_scenario,
+    recovery_scenario,
 )
 from tests.simulation.guarantees import table as guarantees
 from tests.simulation.workflows import seeds as workflow_seeds
@@ -52,6 +53,11 @@ def _cluster(seed: int) -> int:
 
 def _group(seed: int) -> int:
     raft_scenario.play(seed)
+    return 1
+
+
+def _recovery(seed: int) -> int:
+    recovery_scenario.play(seed)
     return 1
 
 
@@ -88,6 +94,7 @@ def kinds() -> list[Kind]:
     return [
         Kind("cluster", "three-broker scenarios", _cluster),
         Kind("group", "Raft scenarios with three to seven members", _group),
+        Kind("recovery", "slow recoveries from a snapshot", _recovery),
         Kind("growth", "membership change scenarios", _growth),
         Kind("broker", "single-broker scenarios", _broker),
         Kind("healthy", "scenarios in which healthy tasks must survive", _healthy),

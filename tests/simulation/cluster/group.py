@@ -9,6 +9,7 @@ that reads are linearizable.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 from hashlib import sha256
 
@@ -19,10 +20,13 @@ from tq import limits
 from tq.errors import Backpressure, InvalidRequest, NotLeader, TqError
 from tq.model import cbor
 from tq.raft.commit_queue import Entry
+from tq.raft.driver import DELIVERY_S_MAX, PassRunner
 from tq.raft.log.sync import InlineSync, SyncStrategy
 from tq.raft.log.voter_lists import MemberRecord, MembershipList, MemberState
+from tq.raft.messages import ContinuedPart, decode
 from tq.raft.node import Node
-from tq.raft.snapshots import SnapshotId, find_pending_id, new_digest, read_verified
+from tq.raft.read_index import ReadResult
+from tq.raft.snapshots import TAG_BYTES, SnapshotId, find_pending_id, new_digest, read_verified
 from tq.sim.checkers.raft_committed import CommitChecker
 from tq.sim.checkers.raft_leaders import ElectionChecker
 from tq.sim.checkers.raft_logs import LogMatchingChecker
@@ -46,13 +50,14 @@ _STAMP_BYTES = 2 * limits.ID_BYTES + 8
 
 
 class StateSource:
-    """A snapshot source that contains a member's applied entries."""
+    """A snapshot source that contains a member's applied entries. Without a ``tag``, it has the form of 0.14.0."""
 
-    def __init__(self, applied: list[Entry]) -> None:
-        self._data = cbor.dumps([[entry.index, entry.term, entry.data] for entry in applied])
+    def __init__(self, applied: list[Entry], tag: bytes | None) -> None:
+        state = cbor.dumps([[entry.index, entry.term, entry.data] for entry in applied])
         digest = new_digest()
-        digest.update(self._data)
-        self.id = SnapshotId(applied[-1].index, applied[-1].term, len(self._data), digest.digest())
+        digest.update(state)
+        self._data = state if tag is None else state + digest.digest()
+        self.id = SnapshotId(applied[-1].index, applied[-1].term, len(self._data), tag or digest.digest())
 
     def read(self, receiver: object, offset: int, count: int) -> bytes:
         return self._data[offset : offset + count]
@@ -76,6 +81,9 @@ class Member:
         is_lost: Whether the machine is permanently lost.
         rate_permille: The speed of its clock.
         sync_ms: The range of sync durations, or None for instant inline syncs.
+        install_ms: How long installing a snapshot takes.
+        apply_ms: How long applying an entry takes. If this is not 0, the next process uses the broker's ``PassRunner``.
+        sends_trailer: Whether its snapshots end with their digest.
         failures: The errors that stopped the node.
         address: Its network address. This is its name, unless an older disk with that name is also running.
         label: Its name and disk generation.
@@ -108,8 +116,20 @@ class Member:
         self.wake_ms = 0
         self.synced_entries = SyncedEntries()
         self.failures: list[TqError] = []
+        self.install_ms = self.apply_ms = 0
+        self.sends_trailer = True
+        self.install_due_ms: int | None = None
+        self.passes: PassRunner | None = None
+        self.is_serving = False  # The `PassRunner` has reported the leader's role.
+        self.busy_ms = 0  # How far its clock is ahead because of work. It handles nothing until that time has passed.
+
+    def work(self, duration_ms: int) -> None:
+        self.clock.advance_ms(duration_ms)
+        self.busy_ms += duration_ms
 
     def pass_time(self, true_ms: int) -> None:
+        worked_ms = min(self.busy_ms, true_ms)
+        self.busy_ms, true_ms = self.busy_ms - worked_ms, true_ms - worked_ms
         before_ms, self._passed = self._passed // 1000, self._passed + true_ms * self.rate_permille
         self.clock.advance_ms(self._passed // 1000 - before_ms)
 
@@ -133,6 +153,8 @@ class SimGroup(EventLoop):
 
     Attributes:
         keep_bytes: How much compacted log each node retains after its next start.
+        part_bytes: The size of a snapshot part after a node's next start.
+        situations: How often each rare situation of a recovery has occurred.
         installations: The number of snapshots installed by running nodes.
         old: The members whose disks were replaced. Their processes can still be restarted.
     """
@@ -159,6 +181,8 @@ class SimGroup(EventLoop):
         self.requests = RequestChecker()
         self.trusted = True  # Whether synced data is guaranteed to survive
         self.keep_bytes = 0
+        self.part_bytes = PART_BYTES
+        self.situations: Counter[str] = Counter()
         self.old: list[Member] = []
         self._founders = list(self.members)
         records = {name: MemberRecord(member.incarnation, 0) for name, member in self.members.items()}
@@ -217,12 +241,26 @@ class SimGroup(EventLoop):
             segment_bytes=self._segment_bytes,
             tail_bytes_max=2_000,
             keep_bytes=self.keep_bytes,
-            part_bytes=PART_BYTES,
+            part_bytes=self.part_bytes,
             initial_members=member.known_incarnations,
             ready_ms=self._ready_ms,
         )
         self.logs.forget(member.label)
-        member.wake_ms = self.now_ms
+        member.wake_ms, member.install_due_ms, member.is_serving = self.now_ms, None, False
+        member.passes = self._new_pass_runner(member, member.node) if member.apply_ms else None
+
+    def _new_pass_runner(self, member: Member, node: Node) -> PassRunner:
+        def on_committed(entries: list[Entry]) -> None:
+            self._watch(member, node)
+            self._apply(member, node, entries)
+            member.work(member.apply_ms * len(entries))
+
+        def on_role(is_leader: bool) -> None:
+            member.is_serving = is_leader
+            if is_leader and (not member.applied or member.applied[-1].term != node.term):
+                raise InvariantViolation(f"{member.process_label} serves before it has applied the earlier terms")
+
+        return PassRunner(node, lambda: None, on_committed, on_role, lambda reads: self._finish_reads(member, reads))
 
     def join(self, name: str) -> None:
         """Start a node with an empty disk. It votes once the group has added it."""
@@ -308,6 +346,7 @@ class SimGroup(EventLoop):
         self.old.append(lost)
         member = self.members[name] = Member(name, self.random.fork(), lost.generation + 1)
         member.rate_permille, member.sync_ms = lost.rate_permille, lost.sync_ms
+        member.install_ms, member.apply_ms = lost.install_ms, lost.apply_ms
         member.admitted_index = None
 
     @property
@@ -485,9 +524,10 @@ class SimGroup(EventLoop):
         due = [at_ms for at_ms, _to, _peer in self._exit_notices]
         for member in self._all_members():
             if member.node is not None and not member.paused:
-                due.append(member.wake_ms)
-                if member.sync_due_ms is not None:
-                    due.append(member.sync_due_ms)
+                if member.busy_ms:
+                    due.append(self.now_ms + member.busy_ms)
+                else:
+                    due += [at for at in (member.wake_ms, member.sync_due_ms, member.install_due_ms) if at is not None]
         arrival = self.network.next_due_ms()
         if arrival is not None:
             due.append(arrival)
@@ -504,7 +544,7 @@ class SimGroup(EventLoop):
         if self._exit_notices:
             self._deliver_exit_notices()
         for member in self._all_members():
-            if member.node is not None and not member.paused:
+            if member.node is not None and not member.paused and not member.busy_ms:
                 self._serve(member)
 
     def _deliver_exit_notices(self) -> None:
@@ -522,7 +562,8 @@ class SimGroup(EventLoop):
             if is_synced and member.late is not None:
                 member.sync_due_ms = None
                 member.late.run()
-            if member.mailbox or is_synced or member.wake_ms <= self.now_ms:
+            is_installed = member.install_due_ms is not None and member.install_due_ms <= self.now_ms
+            if member.mailbox or is_synced or is_installed or member.wake_ms <= self.now_ms:
                 self._turn(member)
         except PowerLoss:
             self._lose_power(member)
@@ -542,21 +583,37 @@ class SimGroup(EventLoop):
             self._watch(member, node)
         node.send = lambda to, message: self._send(member, to, message)
         for _ in range(TURNS_AT_ONCE):
-            node.turn()
+            if member.passes is None:
+                node.turn()
+            else:
+                self._run_pass(member, node, member.passes)
             self._watch(member, node)
-            if node.wait_ms() > 0:
+            wait_ms = (member.passes or node).wait_ms()
+            if wait_ms > 0 or member.busy_ms:
                 break
         if member.late is not None and member.late.in_flight and member.sync_due_ms is None:
             assert member.sync_ms is not None
             low, high = member.sync_ms
             member.sync_due_ms = self.now_ms + low + member.random.below(high - low + 1)
-        member.wake_ms = self.now_ms + max(1, node.wait_ms())
+        member.wake_ms = self.now_ms + max(1, wait_ms)
+
+    def _run_pass(self, member: Member, node: Node, passes: PassRunner) -> None:
+        was_serving = member.is_serving
+        passes.run_once()
+        if not was_serving and member.busy_ms > DELIVERY_S_MAX * 1000 + member.apply_ms:
+            raise InvariantViolation(f"{member.process_label} applied a backlog for {member.busy_ms} ms in one pass")
+        if member.busy_ms and node.backlog_since_s is not None:
+            self.situations["backlog in turns"] += 1
 
     def _receive(self, node: Node, sender: str, message: bytes) -> None:
         """Deliver a message, unless the sender's incarnation would be rejected by the receiver."""
         incarnation, admitted_index = message[: limits.ID_BYTES], int.from_bytes(message[limits.ID_BYTES :][:8])
         if node.check_incarnation(sender, incarnation, admitted_index) is None:
+            was_complete = node.incoming_snapshot.complete_id is not None
             node.receive(sender, message[_STAMP_BYTES:], incarnation)
+            if not was_complete and node.incoming_snapshot.complete_id is not None:
+                is_continued = isinstance(decode(message[_STAMP_BYTES:]), ContinuedPart)
+                self.situations["snapshot finished by a former leader"] += is_continued
 
     # ---- the watch ------------------------------------------------------------------------------------
 
@@ -569,22 +626,43 @@ class SimGroup(EventLoop):
         member.synced_entries.update(journal)
         if node.leader_term and self.leaders.record_leader(member.label, node.leader_term):
             self.committed.check_new_leader(member.label, node.leader_term, journal)
-        if node.commit_queue.pending_snapshot is not None:
+            self.situations["elected while installing"] += node.commit_queue.pending_snapshot is not None
+            self.situations["elected beside an installation"] += any(
+                other is not member and other.install_due_ms is not None for other in self.live()
+            )
+        self._advance_installation(member, node)
+        if node.wants_snapshot and len(member.applied) >= journal.base_index:
+            tag = member.random.bytes(TAG_BYTES) if member.sends_trailer else None
+            node.offer_snapshot(StateSource(member.applied, tag))
+        if member.passes is None:
+            while entries := node.commit_queue.take(TAKE_BYTES):
+                self._apply(member, node, entries)
+            self._finish_reads(member, node.reads.take())
+            node.take_role_changes()
+
+    def _apply(self, member: Member, node: Node, entries: list[Entry]) -> None:
+        for entry in entries:
+            if entry.index != len(member.applied) + 1:
+                raise InvariantViolation(
+                    f"{member.process_label} was given {entry}, but it has applied {len(member.applied)}"
+                )
+            member.applied.append(entry)
+            if self.committed.record_commit(member.label, entry) and self.trusted and entry.index > 1:
+                self._check_majority(node, entry)
+
+    def _finish_reads(self, member: Member, reads: list[ReadResult]) -> None:
+        for read in reads:
+            self.requests.on_read_finished(member.process_label, read)
+
+    def _advance_installation(self, member: Member, node: Node) -> None:
+        if node.commit_queue.pending_snapshot is None:
+            member.install_due_ms = None
+            return
+        if member.install_due_ms is None:
+            member.install_due_ms = self.now_ms + member.install_ms
+        if member.install_due_ms <= self.now_ms:
+            member.install_due_ms = None
             self._install(member, node)
-        if node.wants_snapshot and member.applied:
-            node.offer_snapshot(StateSource(member.applied))
-        while entries := node.commit_queue.take(TAKE_BYTES):
-            for entry in entries:
-                if entry.index != len(member.applied) + 1:
-                    raise InvariantViolation(
-                        f"{member.process_label} was given {entry}, but it has applied {len(member.applied)}"
-                    )
-                member.applied.append(entry)
-                if self.committed.record_commit(member.label, entry) and self.trusted and entry.index > 1:
-                    self._check_majority(node, entry)
-        for end in node.reads.take():
-            self.requests.on_read_finished(member.process_label, end)
-        node.take_role_changes()
 
     def _install(self, member: Member, node: Node) -> None:
         installation = node.commit_queue.pending_snapshot

@@ -38,6 +38,7 @@ class GroupScenario:
         for member in self.group.members.values():
             member.sync_ms = self._one_of(SYNC_MS)
             member.rate_permille = self._one_of(RATES_PERMILLE)
+            member.sends_trailer = (seed + int(member.name[1:])) % 4 > 0
         network = self.group.network
         network.delay_ms = self._one_of(DELAY_MS)
         network.loss_permille = self._one_of(PERMILLE)

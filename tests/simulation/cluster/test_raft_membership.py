@@ -298,7 +298,7 @@ def test_snapshot_from_before_removal_restores_no_member():
         group.commit(b"%d" % number)
     for member in group.live():
         group.checkpoint(member.name, compact=True)
-    group.node(leader).offer_snapshot(StateSource(list(group.members[leader].applied)))
+    group.node(leader).offer_snapshot(StateSource(list(group.members[leader].applied), tag=bytes(16)))
     group.run_until(lambda: group.remove(gone), 60_000, "removed")
     group.retire(gone)
     group.start(late)
