@@ -10,7 +10,7 @@ spends *waiting* for the network and the disks:
   fastest. Beyond that, the CPUs or disks are saturated. The limit then shrinks, and reaches one entry at twice as long.
 
 The entries in flight can be committed together, and are then applied in one turn of the event loop. Together, they
-therefore change no more tasks than a single entry may.
+therefore have no more operations than a single entry may (``entry_cost.py``).
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from tq import limits
+from tq.broker.leader.entry_cost import EntryBudget
 from tq.broker.leader.submit_batching import Done
 
 ENTRIES_MAX: Final = 16
@@ -45,6 +46,7 @@ class Pipeline:
     Attributes:
         entries_max: How many entries may be in flight at the current latency.
         operations, size: The totals of the entries in flight.
+        budget: The limit on ``operations``.
     """
 
     def __init__(self, monotonic_s: Callable[[], float]) -> None:
@@ -55,12 +57,21 @@ class Pipeline:
         self._fastest_s = self._fastest_in_period_s = math.inf
         self._period_end_s = 0.0
         self._average_s = 0.0
+        self.budget = EntryBudget()
+        self._finished_operations = 0  # Since the last call of ``adapt_budget``.
+        self._delivery_s = 0.0
+
+    def adapt_budget(self, delivery_s: float) -> None:
+        """Learn from the entries that have finished. ``delivery_s`` is the leader's total time for applying entries."""
+        if self._finished_operations:
+            self.budget.observe(self._finished_operations, delivery_s - self._delivery_s)
+        self._finished_operations, self._delivery_s = 0, delivery_s
 
     def has_room(self, operations: int, size: int) -> bool:
         """Return whether an entry of this size may be proposed now."""
         return not self.entries or (
             len(self.entries) < self.entries_max
-            and self.operations + operations <= limits.ENTRY_OPERATIONS_MAX
+            and self.operations + operations <= self.budget.operations_max
             and self.size + size <= BYTES_MAX
         )
 
@@ -73,6 +84,7 @@ class Pipeline:
         """Remove and return the oldest entry, and adapt ``entries_max`` to its latency."""
         entry = self.entries.popleft()
         self.operations -= entry.operations
+        self._finished_operations += entry.operations
         self.size -= entry.size
         now_s = self._monotonic_s()
         latency_s = now_s - entry.proposed_s

@@ -6,7 +6,7 @@ Invariants:
   batch size: a single command is proposed immediately, and a thousand share one sync.
 - A *held* command (``held_outcomes.py``) causes no entry until it is released, and joins any earlier entry.
 - Commands are applied in the order in which they were queued.
-- An entry has at least one command. It is closed at ``ENTRY_OPERATIONS_MAX`` tasks or ``ENTRY_TARGET_BYTES``.
+- An entry has at least one command. It is closed at its cost limit (``entry_cost.py``) or ``ENTRY_TARGET_BYTES``.
 - Every callback is called exactly once. It gets the command's result when this node applies the entry at the term and
   index at which it was proposed. It gets an error if that entry or leadership is lost.
 - The queue is limited in commands and bytes. Beyond that, ``propose`` raises Backpressure and stores nothing.
@@ -30,14 +30,20 @@ import attrs
 from tq import limits
 from tq.broker.cluster.format_gate import FormatGate
 from tq.broker.cluster.old_node_guard import OldNodeGuard
+from tq.broker.leader.entry_cost import (
+    WEIGHED_TASKS_MIN,
+    build_unknown_outcome_error,
+    estimate_weight,
+    split_submission,
+)
 from tq.broker.leader.pipeline import Pipeline
 from tq.broker.leader.submit_batching import Done, merge_submissions
 from tq.broker.replica.log_time import LogTime
-from tq.errors import Backpressure, BrokerUnavailable, NotLeader, PayloadTooLarge, TqError
+from tq.errors import Backpressure, NotLeader, PayloadTooLarge, TqError
 from tq.raft.node import Node
 from tq.statemachine import format_version
 from tq.statemachine.apply import encode_entry
-from tq.statemachine.commands import Command
+from tq.statemachine.commands import Command, Submit
 
 HELD_BYTES_MAX: Final = 16 * limits.KIB  # More would noticeably delay the command whose entry they join.
 
@@ -119,13 +125,28 @@ class Proposer:
             or self._queued_bytes + size > limits.PROPOSER_QUEUE_BYTES_MAX
         ):
             raise self.reject()
-        self.accepted_count += 1
-        self._queue.append(Proposal(command, operations, size, done))
-        self._queued_bytes += size
+        if (
+            operations >= WEIGHED_TASKS_MIN
+            and isinstance(command, Submit)
+            and command.specs
+            and (weight := estimate_weight(command.specs)) > 1
+        ):
+            self._queue_costly(command, weight, size, done)
+        else:
+            self.accepted_count += 1
+            self._queue.append(Proposal(command, operations, size, done))
+            self._queued_bytes += size
         if len(self._queue) == self.held_count + 1 and self._queued_bytes <= HELD_BYTES_MAX and self.can_hold(command):
             self.held_count += 1
         elif not self._is_forming_entry and len(self._pipeline.entries) < self._pipeline.entries_max:
             self._wake()
+
+    def _queue_costly(self, command: Submit, weight: int, size: int, done: Done) -> None:
+        for part, part_done in split_submission(command, weight, done):
+            part_size = size if part is command else sum(map(len, part.specs))
+            self.accepted_count += 1
+            self._queue.append(Proposal(part, weight * len(part.specs), part_size, part_done))
+            self._queued_bytes += part_size
 
     def reject(self) -> Backpressure:
         """Count a request that is rejected because of overload, and return its error."""
@@ -165,6 +186,7 @@ class Proposer:
             return False
         if self._node.transfer_target is not None or not self._guard.may_write():
             return False
+        self._pipeline.adapt_budget(self._node.leader_delivery_s)
         self.held_count = 0
         self._is_forming_entry = True  # The added commands need no further turn.
         self.before_entry()
@@ -229,7 +251,7 @@ class Proposer:
     def _take_batch(self) -> tuple[list[Proposal], int]:
         """Take the first queued command, and as many following ones as fit. Return them and their operations."""
         batch: list[Proposal] = []
-        operations_max = limits.ENTRY_OPERATIONS_MAX - self._pipeline.operations
+        operations_max = self._pipeline.budget.operations_max - self._pipeline.operations
         operations = entry_bytes = 0
         while self._queue:
             proposal = self._queue[0]
@@ -259,7 +281,7 @@ class Proposer:
                 for done, result in zip(entry.callbacks, results, strict=True):
                     done(result, index)
             else:
-                error = _outcome_unknown_error("a new leader overwrote its log entry")
+                error = build_unknown_outcome_error("a new leader overwrote its log entry")
                 for done in entry.callbacks:
                     done(error, index)
 
@@ -268,7 +290,7 @@ class Proposer:
         # Each callback receives a result and a log index. The index is 0, because no entry was applied.
         for entry in self._pipeline.clear():
             for done in entry.callbacks:
-                done(_outcome_unknown_error("the leader changed during the request"), 0)
+                done(build_unknown_outcome_error("the leader changed during the request"), 0)
         queued = list(self._queue)
         self._queue.clear()
         self._queued_bytes = self.held_count = 0
@@ -299,12 +321,6 @@ class Proposer:
         return ProposerStatistics(
             len(self._queue), self._queued_bytes, self._entry_count, self._command_count, self._rejected_count
         )
-
-
-def _outcome_unknown_error(reason: str) -> TqError:
-    return BrokerUnavailable(
-        f"the outcome of the request is unknown: {reason}. It is safe to send it again with the same IDs", retry_after=0
-    )
 
 
 def _entry_too_large_error(size: int) -> TqError:

@@ -30,7 +30,7 @@ from tq.statemachine.commands import Command, Submit
 Done = Callable[[object, int], None]
 
 SMALL_TASKS_MAX: Final = 16
-_DEPENDENT_OPTIONS: Final = frozenset(
+DEPENDENT_OPTIONS: Final = frozenset(
     {
         Option.DEPENDS_ON,
         Option.INPUTS,
@@ -47,7 +47,7 @@ _DEPENDENT_OPTIONS: Final = frozenset(
 
 def are_independent(specs: list[bytes]) -> bool:
     """Return whether each of these encoded tasks has the same outcome in a batch as on its own."""
-    return not has_any_option(specs, _DEPENDENT_OPTIONS)
+    return not has_any_option(specs, DEPENDENT_OPTIONS)
 
 
 def merge_submissions(commands: list[tuple[Command, Done]]) -> list[tuple[Command, Done]]:

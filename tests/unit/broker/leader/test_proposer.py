@@ -27,6 +27,7 @@ class Log:
         self.transfer_target: str | None = None
         self.membership = SimpleNamespace(is_only_voter=False)
         self.term = 3
+        self.leader_delivery_s = 0.0
         self.entries: list[bytes] = []
 
     def propose(self, data: bytes) -> tuple[int, int]:
