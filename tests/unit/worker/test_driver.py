@@ -6,6 +6,7 @@ from itertools import pairwise
 from typing import Any
 
 import attrs
+import pytest
 import structlog.testing
 import trio
 import trio.testing
@@ -66,9 +67,10 @@ class FakeCore:
         self.connections += 1
         self._change()
 
-    def on_message(self, message: m.Message) -> None:
+    def on_message(self, message: m.Message) -> bool:
         self.received.append(message)
         self._change()
+        return True
 
     def on_disconnected(self) -> None:
         self.should_reconnect = False
@@ -188,8 +190,9 @@ async def test_driver_ticks_between_large_step_replies(nursery: trio.Nursery) ->
     turns = []  # The tick count before each reply.
 
     class Counting(FakeCore):
-        def on_message(self, message: m.Message) -> None:
+        def on_message(self, message: m.Message) -> bool:
             turns.append(self.steps)
+            return True
 
     core = Counting()
     nursery.start_soon(
@@ -198,6 +201,21 @@ async def test_driver_ticks_between_large_step_replies(nursery: trio.Nursery) ->
     )
     await trio.testing.wait_all_tasks_blocked()
     assert turns == [1, 2]
+    nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(("has_work", "ticks"), [([False, False], 0), ([True, False], 1), ([True, True], 1)])
+async def test_read_causes_a_tick_only_if_the_core_has_work(
+    nursery: trio.Nursery, has_work: list[bool], ticks: int
+) -> None:
+    class Selective(FakeCore):
+        def on_message(self, message: m.Message) -> bool:
+            return has_work[message.rid]  # type: ignore[attr-defined, no-any-return]
+
+    core = Selective()
+    nursery.start_soon(a_shell(core)._serve_connection, OneRead([m.AppendStepsReply(rid, 1, 1, [0]) for rid in (0, 1)]))
+    await trio.testing.wait_all_tasks_blocked()
+    assert core.steps == 1 + ticks  # The first tick follows the handshake.
     nursery.cancel_scope.cancel()
 
 
@@ -229,7 +247,9 @@ async def test_only_other_threads_use_call_soon(nursery: trio.Nursery) -> None:
     await trio.testing.wait_all_tasks_blocked()
     assert (core.steps, soon) == (2, [])
     await trio.to_thread.run_sync(poke)
-    assert soon == [driver.wake]
+    (scheduled,) = soon
+    scheduled()
+    assert core.steps == 3
     nursery.cancel_scope.cancel()
 
 

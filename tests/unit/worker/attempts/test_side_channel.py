@@ -9,6 +9,7 @@ import pytest
 from tests.unit.worker.rig import CoreRig, create_grant, task_id
 from tq import limits
 from tq.errors import Backpressure, InternalError, InvalidRequest, SessionLost, StaleFence, TqError, to_wire
+from tq.model.reports import stale_status
 from tq.protocol import messages as m
 from tq.system import RealClock
 from tq.worker.attempts.attempt import RunningAttempt
@@ -239,3 +240,25 @@ def test_goaway_waits_for_checkpoints_in_flight(is_answered: bool) -> None:
     else:
         rig.advance(2_000)
     assert rig.core.should_reconnect
+
+
+# ---- step records --------------------------------------------------------------------------------------
+
+
+def write_step(rig: CoreRig, attempt: RunningAttempt) -> list[m.Message]:
+    rig.core.side_channel.append_steps(attempt.context, 0, [(b"record", None, False)], lambda _result: None)
+    return rig.step()
+
+
+@pytest.mark.parametrize("waiting", ["nothing", "another write", "stale lease", "goaway", "drain"])
+def test_step_reply_asks_for_a_step_if_anything_waits_for_it(waiting: str) -> None:
+    rig, attempts = running(IN_FLIGHT_MAX + 1)
+    first, *_ = [only(write_step(rig, attempt)) for attempt in attempts[:IN_FLIGHT_MAX]]
+    if waiting == "another write":
+        assert write_step(rig, attempts[-1]) == []
+    elif waiting == "goaway":
+        rig.core.on_message(m.GoAway("stops"))
+    elif waiting == "drain":
+        rig.core.drain()
+    status = stale_status(None) if waiting == "stale lease" else 0
+    assert rig.core.on_message(m.AppendStepsReply(first.rid, 9, 1, [status])) == (waiting != "nothing")
