@@ -10,9 +10,10 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Any, Final
 
+from tq.app.serialization.json_values import make_fast_encode
 from tq.model.step_record import KEY_BYTES
 
-_CANONICAL_JSON: Final = json.JSONEncoder(sort_keys=True, ensure_ascii=False, separators=(",", ":"))
+_encode_canonical: Final = make_fast_encode(json.JSONEncoder(sort_keys=True, ensure_ascii=False, separators=(",", ":")))
 
 
 def digest(*parts: bytes) -> bytes:
@@ -65,4 +66,4 @@ def submit_key(node_keys: Iterable[bytes]) -> bytes:
 
 def dump_canonical_json(value: Any) -> bytes:
     """Serialize a JSON value compactly and with sorted keys, so that equal values give equal bytes."""
-    return _CANONICAL_JSON.encode(value).encode()
+    return _encode_canonical(value).encode()

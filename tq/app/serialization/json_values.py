@@ -10,6 +10,7 @@ problem has been found.
 from __future__ import annotations
 
 import enum
+import json
 import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple, Self
@@ -46,6 +47,24 @@ class ConversionError(Exception):
         """Make the location relative to the enclosing container, and return this error."""
         self.problem = Problem(location + self.problem.location, self.problem.reason)
         return self
+
+
+def make_fast_encode(encoder: json.JSONEncoder) -> Callable[[Any], str]:
+    """Return an equivalent of ``encoder.encode`` that reuses one C encoder.
+
+    ``encoder.encode`` builds a new one for each value, which takes longer than encoding most values.
+    """
+    make_encoder = getattr(json.encoder, "c_make_encoder", None)
+    if make_encoder is None:  # This interpreter has no C encoder.
+        return encoder.encode
+    encode_string = json.encoder.encode_basestring
+    # The first None turns off the check for circular references, and the second turns off indentation.
+    iterate = make_encoder(
+        None, encoder.default, encode_string, None, ":", ",", encoder.sort_keys, encoder.skipkeys, encoder.allow_nan
+    )
+    join = "".join
+    # The encoder returns the text in pieces. 0 is the initial indentation level.
+    return lambda json_value: join(iterate(json_value, 0))
 
 
 def call_converter(convert: Callable[[Any], Any], value: Any) -> Any:
