@@ -14,8 +14,8 @@ from contextvars import ContextVar
 from functools import lru_cache
 from typing import Any, Final
 
-from tq.app.serialization.json_values import ConversionError
-from tq.app.serialization.layouts import CLASSES_MAX, COLLECTIONS
+from tq.app.serialization.json_values import CONTAINERS, ConversionError
+from tq.app.serialization.layouts import CLASSES_MAX, COLLECTIONS, LAYOUTS
 from tq.app.serialization.pydantic_models import dump_model, has_fixed_fields, is_model, load_model
 
 MARK: Final = b"\t"
@@ -94,15 +94,16 @@ def _iter_unknown(data: Any, value: Any, path: Path, check: _Check, *, is_lenien
 
     ``is_lenient`` means that the enclosing model sets ``extra``, which its dataclasses and typed dicts inherit.
     """
-    if not isinstance(data, (dict, list)):
+    if not _may_have_keys(data):
         return
     cls = value.__class__
-    if is_model(cls) and cls.__pydantic_root_model__:
+    layout = LAYOUTS[cls]
+    if layout.is_model and cls.__pydantic_root_model__:
         yield from _iter_unknown(data, value.root, path, check, is_lenient=is_lenient)
     elif isinstance(data, list):
         for each_data, each in zip(data, value if isinstance(value, COLLECTIONS) else (), strict=False):
             yield from _iter_unknown(each_data, each, path, check, is_lenient=is_lenient)
-    elif isinstance(value, Mapping):
+    elif not layout.fields and isinstance(value, Mapping):
         # Keys can be converted or have aliases, so only a mapping that has become shorter has lost any.
         is_complete = len(value) == len(data)
         items = dict(zip(data, value.values(), strict=True)) if is_complete and value.keys() != data.keys() else value
@@ -111,18 +112,23 @@ def _iter_unknown(data: Any, value: Any, path: Path, check: _Check, *, is_lenien
                 yield from _iter_unknown(item, items[key], (*path, key), check, is_lenient=is_lenient)
             elif not is_lenient:
                 yield cls, (*path, key)
-    elif is_model(cls) or dataclasses.is_dataclass(cls):
-        config = getattr(cls, "model_config", None) if is_model(cls) else getattr(cls, "__pydantic_config__", None)
+    elif layout.is_model or dataclasses.is_dataclass(cls):
+        config = getattr(cls, "model_config", None) if layout.is_model else getattr(cls, "__pydantic_config__", None)
         is_lenient = is_lenient if config is None else config.get("extra") is not None
         names = _names_by_key(cls)
         for key, item in data.items():
             if key in names:
-                field = getattr(value, names[key], None)
-                yield from _iter_unknown(item, field, (*path, key), check, is_lenient=is_lenient)
+                if item.__class__ in CONTAINERS and _may_have_keys(item):
+                    field = getattr(value, names[key], None)
+                    yield from _iter_unknown(item, field, (*path, key), check, is_lenient=is_lenient)
             elif is_lenient or (check.allows_subclasses and _is_in_subclass(cls, key)):
                 continue
             elif not _is_used(data, key, value):
                 yield cls, (*path, key)
+
+
+def _may_have_keys(data: Any) -> bool:
+    return isinstance(data, dict) or (isinstance(data, list) and not CONTAINERS.isdisjoint(map(type, data)))
 
 
 @lru_cache(maxsize=CLASSES_MAX)

@@ -24,6 +24,8 @@ from tq.errors import RemoteError
 DEPTH_MAX: Final = 100
 SCALARS: Final[frozenset[type]] = frozenset({str, int, bool, type(None)})
 """The classes whose values are always valid JSON. ``float`` is missing because it can be NaN or infinite."""
+CONTAINERS: Final[frozenset[type]] = frozenset({list, dict})
+"""The classes of the parsed JSON values that contain others."""
 
 
 class Problem(NamedTuple):

@@ -442,6 +442,25 @@ class Customer(BaseModel):
     created: datetime = Field(default_factory=now)
 
 
+class Named(BaseModel):
+    name: Annotated[str, AfterValidator(lambda name: now() and name)]
+
+
+def test_validators_of_a_list_argument_read_the_clock_as_often_as_in_stored_histories() -> None:
+    app = App()
+
+    @step(name="greet")
+    def greet(people: list[Named]) -> None: ...
+
+    @app.durable_task(name="job")
+    def job() -> None:
+        greet([Named.model_construct(name=name) for name in "abc"])
+
+    with inline(app) as broker:
+        handle = job.submit()
+        assert [each.name for each in broker.client.steps(handle.id).steps] == [*["tq.now"] * 6, "greet"]
+
+
 class Stamp(ClientMiddleware):
     def before_submit(self, spec):
         now()

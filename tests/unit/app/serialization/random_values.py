@@ -103,6 +103,26 @@ def random_case(seed):
     return hint, [make() for _ in range(6)]
 
 
+def random_bulk_case(seed, is_accepted):
+    """Return a type hint and some long collections for it. At most one item fails ``is_accepted(item, hint)``."""
+    rng = random.Random(seed)
+    in_model = rng.random() < 0.4
+    hint, make = _random_type(rng, 2, in_model) if rng.random() < 0.5 else _random_class(rng, 1, is_model=True)
+    if rng.random() < 0.3:
+        other, make_other = _random_type(rng, 1, in_model)
+        hint, make = tuple[hint, other], lambda make=make: (make(), make_other())
+    if in_model:
+        holder = create_model("Holder", items=(list[hint], ...))
+        outer, wrap = holder, lambda items: holder.model_construct(items=items)
+    elif rng.random() < 0.3:
+        outer = wrap = dataclasses.make_dataclass("Holder", [("items", list[hint])])
+    else:
+        outer, wrap = list[hint], list
+    items = [make() for _ in range(8)]
+    good = [item for item in items if is_accepted(wrap([item]), outer)]
+    return outer, [wrap([*(rng.choices(good, k=17) if good else []), last]) for last in items[:3]]
+
+
 def _random_type(rng, depth, in_model):
     """Return a type hint, and a function that makes a value for it."""
     choice = rng.randrange(12) if depth else 0
