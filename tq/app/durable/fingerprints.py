@@ -185,7 +185,7 @@ class _Hasher:
         payload, identity = self._identify_call(call, payload)
         key = task_key(name, payload, after)
         self._encoded.append(key)
-        self._values.append(key if identity is None else task_key(name, to_bytes(identity.reduced), after))
+        self._values.append(key if identity is None else task_key(name, identity.dump_reduced(), after))
 
     def add_signal(self, name: str, codec: Codec, value: Any, hint: Any, data: bytes) -> None:
         data = _encode_for_key(codec, value, hint, data if self._reuses_payloads else None)

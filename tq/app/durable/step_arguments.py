@@ -17,7 +17,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import tzinfo
 from inspect import getattr_static, unwrap
-from itertools import islice
+from itertools import chain, islice
+from operator import is_
 from types import CodeType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -118,8 +119,9 @@ def _copy_object(value: Any, copies: dict[int, Any]) -> Any:
     if cls in (list, deque, set, bytearray):
         items = value.copy()
         if cls in (list, deque) and not SCALARS.issuperset(map(type, items)):
+            members = _copy_items(list(items), copies)
             items.clear()
-            items.extend([_copy(item, copies) for item in value.copy()])
+            items.extend(members)
         return items
     if cls in _MAPPINGS:
         mapping = value.copy()
@@ -137,6 +139,23 @@ def _copy_object(value: Any, copies: dict[int, Any]) -> Any:
     if cls.__hash__ in (None, object.__hash__):  # By convention, only immutable objects are hashed by value.
         raise _NotData
     return value
+
+
+def _copy_items(items: list[Any], copies: dict[int, Any]) -> list[Any]:
+    """Copy the items of a sequence. Dicts of scalars, such as a query's rows, are copied by loops that run in C."""
+    if _are_dicts(items):
+        rows = list(map(dict.copy, items))
+        if SCALARS.issuperset(map(type, _chain_values(rows))):
+            return list(map(copies.setdefault, map(id, items), rows, strict=True))
+    return [_copy(item, copies) for item in items]
+
+
+def _are_dicts(items: Iterable[Any]) -> bool:
+    return set(map(type, items)) == {dict}
+
+
+def _chain_values(rows: Iterable[dict[Any, Any]]) -> Iterator[Any]:
+    return chain.from_iterable(map(dict.values, rows))
 
 
 def _copy_fields(value: Any, fields: Mapping[str, Any], copies: dict[int, Any]) -> Any:
@@ -173,7 +192,9 @@ def _is_same(original: Any, value: Any) -> bool:
     if cls is not type(value):
         return False
     if cls in (list, deque) or issubclass(cls, tuple):
-        return len(original) == len(value) and all(map(_is_same, original, value, strict=False))
+        return len(original) == len(value) and (
+            _are_untouched_rows(original, value) or all(map(_is_same, original, value, strict=False))
+        )
     if cls not in _MAPPINGS:
         if (fields := _read_fields(original)) is None:
             return (original == value) is True
@@ -181,6 +202,16 @@ def _is_same(original: Any, value: Any) -> bool:
             return False
         original, value = fields, _read_fields(value)
     return bool(original.keys() == value.keys()) and all(_is_same(item, value[key]) for key, item in original.items())
+
+
+def _are_untouched_rows(originals: Iterable[Any], rows: Iterable[Any]) -> bool:
+    """Return whether two sequences have only dicts, which still have the very same keys and values."""
+    return (
+        _are_dicts(chain(originals, rows))
+        and all(map(is_, _chain_values(originals), _chain_values(rows), strict=False))
+        and all(map(is_, chain.from_iterable(originals), chain.from_iterable(rows), strict=False))
+        and list(map(len, originals)) == list(map(len, rows))
+    )
 
 
 def _has_new_attribute(original: Any, value: Any, fields: Mapping[str, Any]) -> bool:

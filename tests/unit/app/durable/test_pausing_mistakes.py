@@ -257,6 +257,10 @@ CHANGES = {
     "dict": (lambda: {"total": 1}, lambda value: value.update(total=2)),
     "type": (lambda: {"total": 1}, lambda value: value.update(total=True)),
     "nested": (lambda: ({"a": [[]]},), lambda value: value[0]["a"][0].append(1)),
+    "row's value": (lambda: [{"a": 1}, {"a": 1}], lambda value: value[1].update(a=True)),
+    "row's key": (lambda: [{"a": 1}], lambda value: value[0].update(b=value[0].pop("a"))),
+    "row's end": (lambda: [{"a": 1}, {"b": 1}], lambda value: value[0].update(b=value[1].pop("b"))),
+    "row's list": (lambda: [{"a": 1}, {"a": []}], lambda value: value[1]["a"].append(1)),
     "list": (lambda: [2, 1], list.sort),
     "set": (set, lambda value: value.add(1)),
     "deque": (lambda: deque([[1]]), deque.pop),
@@ -295,6 +299,21 @@ def test_changed_argument_pauses_until_it_is_accepted(kind, is_changed):
             broker.client.resolve(shop.handle.id, "skip")
         shop.handle.result(timeout=10)
     assert (len(calls), shop.effects) == (1, ["charge", "next"])
+
+
+def test_copied_rows_stay_shared_within_the_arguments():
+    seen, row = [], {"a": 1}
+
+    @step(name="read")
+    async def read(first: Any, rows: Any) -> None:
+        seen.extend([first, *rows])
+
+    async def body(shop):
+        await read(row, [row, row])
+
+    with memory_broker() as broker:
+        Shop(body).run(broker)
+    assert seen[0] is seen[1] is seen[2] is not row
 
 
 def test_step_may_fill_the_caches_of_an_argument():
