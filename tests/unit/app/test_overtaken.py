@@ -1,12 +1,12 @@
 """Retries of tasks that later tasks with their order key have overtaken."""
 
 import json
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import pytest
 
 from tests.unit.cli.fake import run
-from tq import App, Debounce, Fatal, InvalidState, Retry, group, step
+from tq import App, Debounce, Fatal, InvalidState, Retry, TaskFailed, group, step
 from tq.testing import memory_broker
 
 pytestmark = pytest.mark.roles(app="operator", reason="calls `retry`")
@@ -219,6 +219,80 @@ def test_override_keeps_the_steps_and_a_compensation_needs_none():
         plain.retry(out_of_order=True)
         plain.result()
     assert log == ["prepare", "release"]
+
+
+class Parent:
+    """A dead durable task that has awaited the update to price 1, which the update to price 2 has then overtaken."""
+
+    def __init__(self, broker, body):
+        self.prices = prices = Prices(broker)
+
+        @prices.app.durable_task(name="parent", retry=Retry(max_attempts=1))
+        def parent(is_nested: bool = False) -> None:
+            self.body(self) if not is_nested else prices.set.task(1).result()
+
+        self.body, self.task, prices.rejected = body, parent, {1, 4}
+        broker.run(prices.app)
+        self.handle = parent.submit()
+        broker.advance(60)
+        self.child = broker.client.list(state="dead", type="set_price").tasks[0]
+        prices.rejected = set()
+        prices.set.submit(2).result()
+        assert self.handle.status().state == "dead"
+
+
+WAITS = {
+    "result": lambda parent: parent.prices.set.task(1).result(),
+    "handle": lambda parent: parent.prices.set.submit(1).result(),
+    "chain": lambda parent: SHAPES["chain"](parent.prices.set.task(1), parent.prices.set.task(3)).result(),
+    "group": lambda parent: group([parent.prices.set.task(1)]).result(),
+    "grandchild": lambda parent: parent.task.task(is_nested=True).result(),
+}
+
+
+@pytest.mark.parametrize("wait", WAITS)
+def test_parent_is_retried_only_after_its_overtaken_child(wait):
+    with memory_broker() as broker:
+        parent = Parent(broker, WAITS[wait])
+        with pytest.raises(InvalidState, match="--out-of-order"):
+            parent.handle.retry()
+        assert broker.client.retry_where(state="dead", type="parent").done == 0
+        broker.client.retry(parent.child.id, out_of_order=True)
+        broker.advance(5)
+        parent.handle.retry()
+        parent.handle.result()
+        assert parent.prices.applied[:2] == [2, 1]
+
+
+def test_override_retries_a_parent_whose_new_code_handles_the_failure():
+    def tolerate(parent):
+        with suppress(TaskFailed):
+            WAITS["result"](parent)
+
+    with memory_broker() as broker:
+        parent = Parent(broker, WAITS["result"])
+        parent.body = tolerate
+        parent.handle.retry(out_of_order=True)
+        parent.handle.result()
+        assert parent.prices.applied == [2]
+
+
+@pytest.mark.parametrize("fallback", ["step", "child"])
+def test_parent_that_failed_while_handling_an_overtaken_child_is_retried(fallback):
+    def handle_failure(parent):
+        prices = parent.prices
+        try:
+            WAITS["result"](parent)
+        except TaskFailed:
+            if fallback == "step":
+                step(lambda: 1 / (not prices.rejected), name="notify")()
+            else:
+                prices.set.options(order_key="other").task(4).result()
+
+    with memory_broker() as broker:
+        parent = Parent(broker, handle_failure)
+        parent.handle.retry()
+        parent.handle.result()
 
 
 def test_advice_names_only_the_override(prices):

@@ -3,6 +3,9 @@
 Such a part is a purged member, which keeps its place in its group's counts, or one that ``delegation.validate_restart``
 rejects. A group that still has another failed member can be retried. So can anything if the search reaches its limit,
 and the retry then ends in the same failure.
+
+A durable task that has failed only because it awaited overtaken tasks would fail again too. Its code may have been
+changed to handle that failure, so a retry out of order skips this part of the search.
 """
 
 from __future__ import annotations
@@ -15,7 +18,9 @@ from tq.model.input_markers import GROUP_MARKERS
 from tq.model.task_spec import ON_SUCCESS
 from tq.statemachine import replay_only, stored_text
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.log_formats import WITHDRAWALS_FORMAT
+from tq.statemachine.durable import failed_waits
+from tq.statemachine.limits import overtaking
+from tq.statemachine.log_formats import OVERTAKEN_FORMAT, WITHDRAWALS_FORMAT
 from tq.statemachine.tasks.task import HAS_PARENTS, Task
 from tq.statemachine.tasks.transitions import load
 from tq.statemachine.workflows import delegation, dependency_edges, group, group_parts, inputs, mirrors
@@ -30,25 +35,32 @@ _DEPTH_MAX: Final = 32
 _VISIT_COST_BYTES: Final = 128
 
 
-def validate_retry(ctx: ApplyContext, id: bytes, *, is_named: bool) -> TqError | None:
+def validate_retry(ctx: ApplyContext, id: bytes, *, is_named: bool, is_out_of_order: bool = False) -> TqError | None:
     """Return an error if the task or group ``id`` has failed only because of parts that its retry cannot restart.
 
     ``is_named`` means that the caller has selected the item itself, and not the workflow that ends in it.
     """
     if ctx.state_format < replay_only.PURGED_FAILURES_FORMAT:
         return None
-    search = _Search(ctx, id, is_named)
+    search = _Search(ctx, id, is_named, follows_waits=not is_out_of_order)
     if search.is_lost(id, depth=0, is_in_group=False):
         return search.error or stored_text.RETRY_AFTER_PURGE(target=id.hex()).to_error(InvalidState)
     return None
 
 
+def awaits_overtaken(ctx: ApplyContext, task: Task) -> bool:
+    """Return whether a durable task's retry could only await overtaken tasks, and fail again."""
+    return _Search(ctx, task.id, is_named=True, follows_waits=True).awaits_overtaken(task, depth=0)
+
+
 class _Search:
     """Follows a failure through dependencies, returned workflows and members. A *lost* item cannot be restarted."""
 
-    def __init__(self, ctx: ApplyContext, target: bytes, is_named: bool) -> None:
+    def __init__(self, ctx: ApplyContext, target: bytes, is_named: bool, *, follows_waits: bool) -> None:
         self.error: InvalidState | None = None  # Why a lost item that still exists cannot be restarted.
         self._ctx, self._target, self._is_named = ctx, target, is_named
+        self._follows_waits = follows_waits and ctx.state_format >= OVERTAKEN_FORMAT
+        self._overtaken_ids: list[bytes] = []
         self._visits_left = VISITS_MAX
 
     def is_lost(self, id: bytes, *, depth: int, is_in_group: bool) -> bool:
@@ -64,6 +76,8 @@ class _Search:
             elif isinstance(item, Group):
                 if self._is_group_lost(item, depth + 1):
                     return True
+            elif self.awaits_overtaken(item, depth):
+                return True
             elif group_parts.has_failed(item) and item.flags & HAS_PARENTS:
                 if (delegated := inputs.read_delegate(ctx.txn, item.id)) is None:
                     remaining += self._list_unmet(item)
@@ -73,12 +87,26 @@ class _Search:
                     return True
         return False
 
+    def awaits_overtaken(self, task: Task, depth: int) -> bool:
+        """Return whether a dead task has failed only by awaiting lost items, of which at least one is overtaken."""
+        ids = failed_waits.read_sole_causes(self._ctx, task) if self._follows_waits else []
+        error, overtaken_count = self.error, len(self._overtaken_ids)
+        are_lost = all(self.is_lost(id, depth=depth + 1, is_in_group=False) for id in ids)
+        if not are_lost or len(self._overtaken_ids) == overtaken_count:
+            self.error = error
+            return False
+        message = stored_text.RETRY_AWAITS_OVERTAKEN(target=self._target.hex(), id=self._overtaken_ids[-1].hex())
+        self.error = message.to_error(InvalidState)
+        return True
+
     def _is_left(self, item: Task | Group) -> bool:
         has_failed = group_parts.has_failed(item) or (
             item.is_cancelled if isinstance(item, Group) else item.is_stopping
         )
         error = delegation.validate_restart(self._ctx, item, self._target) if has_failed else None
         self.error = error or self.error
+        if error is not None and overtaking.is_overtaken(self._ctx.txn, item.id):
+            self._overtaken_ids.append(item.id)
         return error is not None
 
     def _tolerates(self, parameter: str) -> bool:
