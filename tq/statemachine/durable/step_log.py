@@ -32,6 +32,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Iterator
+from itertools import groupby
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from tq import limits
@@ -160,35 +162,53 @@ def append_steps(ctx: ApplyContext, command: StepsAppend) -> list[Any] | TqError
                 )
     except TqError as error:
         return error
-    return [ctx.time_ms, [_append_step(ctx, *item) for item in items]]
+    statuses: list[ReportStatus] = []
+    for (id, fence), group in groupby(items, itemgetter(0, 1)):
+        statuses += _append_for_attempt(ctx, id, fence, [item[2:] for item in group])
+    return [ctx.time_ms, statuses]
+
+
+def _append_for_attempt(ctx: ApplyContext, id: bytes, fence: int, rows: list[list[Any]]) -> list[ReportStatus]:
+    """Append records to the step log of task ``id``. All are STALE unless ``fence`` belongs to its running attempt."""
+    task = t.read_task(ctx.txn, id)
+    if task is None or task.state is not State.RUNNING or task.fence != fence:
+        return [stale_status(None if task is None else task.state) for _row in rows]
+    header = stored_header = read_header(ctx.txn, task)
+    statuses = []
+    for row in rows:
+        status, header = _append_step(ctx, task, header, *row)
+        statuses.append(status)
+    if header is not stored_header:
+        write_header(ctx.txn, id, header)
+    return statuses
 
 
 def _append_step(
-    ctx: ApplyContext, id: bytes, fence: int, number: int, record: bytes, undo: bytes | None, has_progressed: bool
-) -> ReportStatus:
-    """Append record ``number`` to the step log of the running task ``id``, with an optional compensation (``undo``).
+    ctx: ApplyContext,
+    task: t.Task,
+    header: Header,
+    number: int,
+    record: bytes,
+    undo: bytes | None,
+    has_progressed: bool,
+) -> tuple[ReportStatus, Header]:
+    """Append record ``number`` to the step log of a running task, with an optional compensation (``undo``).
 
     ``has_progressed`` means that this run got further than all earlier ones, which resets the task's attempt count.
 
-    Returns APPLIED on success, ALREADY for a repeated record, or FULL at a size limit. Returns STALE if ``fence`` is
-    not the fencing token of the running attempt, or if ``number`` would leave a gap. A record that sets a stored value
+    Returns a status, and the header that the caller must store. The status is APPLIED on success, ALREADY for a
+    repeated record, FULL at a size limit, or STALE if ``number`` would leave a gap. A record that sets a stored value
     is stored together with the value, or not at all.
     """
-    txn = ctx.txn
-    task = t.read_task(txn, id)
-    if task is None:
-        return stale_status(None)
-    if task.state is not State.RUNNING or task.fence != fence:
-        return stale_status(task.state)
-    header = read_header(txn, task)
+    txn, id = ctx.txn, task.id
     if number != header.record_count:
-        return _ALREADY if number < header.record_count else stale_status(task.state)
+        return _ALREADY if number < header.record_count else stale_status(task.state), header
     grown = _add_record(ctx, id, header, record, undo)
     if not history_reserve.has_room(ctx, task, *grown.counted_size, grown.undo_count):
-        return Rejection(ReportOutcome.FULL).encode()
+        return Rejection(ReportOutcome.FULL).encode(), header
     value = None if ctx.format < replay_only.VALUES_FORMAT else value_record.find_write(record)
     if value is not None and (status := values.write(ctx, task, value)).__class__ is list:
-        return status
+        return status, header
     txn.put(Table.HISTORY, keys.step_log_row(id, number), keys.pack_u64(ctx.time_ms) + record)
     if undo is not None:
         txn.put(Table.HISTORY, keys.undo(id, number), undo)
@@ -198,7 +218,6 @@ def _append_step(
     is_durable = header.is_durable or (False if ctx.format < replay_only.DURABLE_FORMAT else is_durable_row(record))
     if header.handovers and task.session in ctx.fallbacks.workers:
         grown = grown._replace(handovers=1, route=header.route, may_return=True)
-    write_header(txn, id, grown if is_durable == grown.is_durable else grown._replace(is_durable=is_durable))
     # The new step shows that the task has got past any divergence that had paused it.
     if header.is_durable:
         pause_record.clear(ctx, task)
@@ -213,11 +232,9 @@ def _append_step(
         task.flags |= t.HAS_CHECKPOINT_OR_STEPS
         txn.put(Table.TASKS, id, task.pack())
     references.add(ctx, id, record)  # This retains the tasks that the record names, because a replay may read them.
-    if ctx.state_format < replay_only.CLEANUP_FORMAT:
-        return _APPLIED
-    if is_durable:
+    if is_durable and ctx.state_format >= replay_only.CLEANUP_FORMAT:
         awaited_children.add(txn, id, number, record)
-    return _APPLIED
+    return _APPLIED, grown if is_durable == grown.is_durable else grown._replace(is_durable=is_durable)
 
 
 def _add_record(ctx: ApplyContext, id: bytes, header: Header, record: bytes, undo: bytes | None) -> Header:

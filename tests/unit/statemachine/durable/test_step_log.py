@@ -194,3 +194,12 @@ def test_task_with_inputs_and_steps_needs_both_features() -> None:
     grant = granted(d)
     assert grant[GRANT_INPUTS][0] == ["x"]
     assert [row for _time_ms, row in grant[GRANT_STEP_LOG][1]] == [b"row"]
+
+
+def test_each_record_of_a_request_gets_its_own_status() -> None:
+    d, fence = running()
+    stale = [ReportOutcome.STALE, State.RUNNING]
+    attempts_and_numbers = [(fence, 0), (fence, 0), (fence, 2), (fence, 1), (fence - 1, 2), (fence, 2), (fence, 1)]
+    items: list[list[object]] = [[id_of(1), each, n, bytes([n]), None, False] for each, n in attempts_and_numbers]
+    assert d.execute(c.StepsAppend(items))[1] == [APPLIED, ALREADY, stale, APPLIED, stale, APPLIED, ALREADY]
+    assert remember(d, fence, 2, b"a", b"b") == [ALREADY, APPLIED]
