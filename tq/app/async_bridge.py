@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 REQUEST_THREADS_MAX: Final = 32  # Per event loop of a worker, where one task may start thousands of short requests.
 SHORT_METHODS: Final = SUBMIT_METHODS | {
-    method.__name__ for method in (Client.get, Client.states, Client.group_members, Client.retry)
+    method.__name__ for method in (Client.get, Client.states, Client.group_members, Client.retry, Client._read_finished)
 }
 HOOKED_METHODS: Final = SUBMIT_METHODS | {Client.signal.__name__}  # These can call `before_submit`.
 

@@ -23,6 +23,7 @@ from tq.client.middleware import MiddlewareChain
 from tq.client.models import TaskInfo
 from tq.client.operations.tasks import Operations
 from tq.client.operations.values import TaskValues
+from tq.client.operations.watches import FinishedTask, Watch
 from tq.model.stream_buffer import StreamEntry
 from tq.system import Random
 from tq.testing import time_skip
@@ -136,6 +137,15 @@ class SimulatedAsyncClient(AsyncClient):
             time_skip.wait_with_skips(self._sync_driver, self._runtime, effects, id, timeout)
         )
         return info
+
+    async def _wait_any(self, watch: Watch, wait: float | None, timeout: float | None = None) -> list[FinishedTask]:
+        effects = self._operations._wait_any(watch, wait, timeout)
+        if self._chain is not None:
+            effects = self._chain.around("_wait_any", effects)
+        finished: list[FinishedTask] = await self._run(
+            time_skip.wait_for_any_with_skips(self._sync_driver, self._runtime, effects, watch, wait)
+        )
+        return finished
 
     async def task_values(
         self,

@@ -13,6 +13,7 @@ from tq.client.middleware import MiddlewareChain
 from tq.client.models import TaskInfo
 from tq.client.operations.tasks import Operations
 from tq.client.operations.values import TaskValues
+from tq.client.operations.watches import FinishedTask, Watch
 from tq.client.sync_client import Client, Events
 from tq.model.stream_buffer import StreamEntry
 from tq.model.stream_source import Source
@@ -80,6 +81,12 @@ class SimulatedClient(Client):
         if self._chain is not None:  # Apply the client's middleware.
             effects = self._chain.around("wait", effects)
         return self.driver.run(time_skip.wait_with_skips(self.driver, self._runtime, effects, id, timeout))
+
+    def _wait_any(self, watch: Watch, wait: float | None, timeout: float | None = None) -> list[FinishedTask]:
+        effects = self._operations._wait_any(watch, wait, timeout)
+        if self._chain is not None:
+            effects = self._chain.around("_wait_any", effects)
+        return self.driver.run(time_skip.wait_for_any_with_skips(self.driver, self._runtime, effects, watch, wait))
 
     def task_values(
         self,

@@ -14,9 +14,9 @@ import attrs
 from tq import limits
 from tq.client.effects import Operation, Pause, T
 from tq.client.ids import TaskId, to_bytes
+from tq.client.operations.watches import Watch
 from tq.client.validation import to_ms
-from tq.errors import NotFound, TqError
-from tq.model.enums import FINAL_STATE_NAMES
+from tq.errors import TqError
 from tq.model.task_log import is_log
 from tq.statemachine.attempts import values
 from tq.statemachine.commands import Timer
@@ -59,6 +59,18 @@ def wait_with_skips(
 
     with driver.waiting(timeout):
         return (yield from _wait(driver, runtime, operation, is_done, timeout))
+
+
+def wait_for_any_with_skips(
+    driver: WaitMonitor, runtime: SimRuntime, operation: Operation[T], watch: Watch, wait: float | None
+) -> Operation[T]:
+    """Like ``wait_with_skips``, but for a wait that ends when any task of ``watch`` has finished."""
+    with driver.waiting(wait):
+        return (
+            yield from _wait(
+                driver, runtime, operation, lambda: any(has_finished(runtime, id) for id in watch.ids), wait
+            )
+        )
 
 
 def _wait(
@@ -137,10 +149,4 @@ def _values_version(runtime: SimRuntime, id: bytes, name: str | None) -> int:
 def has_finished(runtime: SimRuntime, id: bytes) -> bool:
     """Return whether the task has finished or been purged. False while there is no leader."""
     leader = runtime.leader()
-    if leader is None:
-        return False
-    try:
-        # The 0 requests none of the task's optional parts, such as its payload.
-        return queries.get_task(runtime.broker(leader).txn, id, 0)["state"] in FINAL_STATE_NAMES
-    except NotFound:
-        return True
+    return leader is not None and queries.ended_ms_of(runtime.broker(leader).txn, id) is not None

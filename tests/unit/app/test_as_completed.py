@@ -64,20 +64,6 @@ def test_groups_and_workflows_are_supported(broker: MemoryBroker) -> None:
     assert list(as_completed([then, both, alone])) == [alone, both, then]
 
 
-def test_only_final_events_are_subscribed(broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A busy cluster has more events than a client can read."""
-    events, kinds = broker.client.events, set()
-
-    def fake_events(**only: Any) -> Any:
-        kinds.update(only["kind"])
-        return events(**only)
-
-    monkeypatch.setattr(app.client, "events", fake_events)
-    assert len(list(as_completed([nap.submit(1)]))) == 1
-    assert "completed" in kinds
-    assert kinds.isdisjoint({"created", "started", "failed"})
-
-
 def test_duplicate_of_a_finished_task_is_yielded(broker: MemoryBroker) -> None:
     first = nap.options(idempotency_key="a").submit(1)
     first.result()
@@ -99,7 +85,7 @@ def test_timeout_applies_to_the_whole_iteration(broker: MemoryBroker) -> None:
 
 def test_stuck_and_unknown_tasks(broker: MemoryBroker) -> None:
     lonely = nap.options(queue="nobody").submit(1)
-    with pytest.raises(WaitTimeout, match="forever: 1 task"):
+    with pytest.raises(WaitTimeout, match="would never end"):
         list(as_completed([lonely]))
     [unknown] = as_completed([nap.handle(bytes(16))])
     with pytest.raises(NotFound):

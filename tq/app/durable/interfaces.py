@@ -10,6 +10,7 @@ from typing import Any, Protocol, TypeVar
 from tq.app.definition import Definition
 from tq.app.effects import Effects
 from tq.app.interfaces import AppInterface
+from tq.app.read_ahead import ReadAhead
 from tq.app.workflows.nodes import Nodes
 from tq.client.models import Submitted, TaskInfo
 from tq.util.seconds import Seconds
@@ -17,6 +18,8 @@ from tq.util.seconds import Seconds
 
 class HandleInterface(Protocol):
     """A submitted task, workflow or group. ``TaskHandle`` documents the members."""
+
+    _read_ahead: ReadAhead
 
     @property
     def app(self) -> AppInterface: ...

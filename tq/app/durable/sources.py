@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final, Protocol
 
 from tq.app.durable.effects import pause
 from tq.app.effects import Effects, client_call
 from tq.app.interfaces import AppInterface
+from tq.client import decode
 from tq.client.ids import to_bytes
 from tq.client.models import TaskInfo
-from tq.client.operations.tasks import PARTS_OUTCOME
+from tq.client.operations.watches import PARTS_OUTCOME, Watch
 from tq.client.sync_client import Client
 from tq.errors import BrokerUnavailable, NotFound, WaitTimeout
 from tq.worker.durable.step_log import StepLog
@@ -56,7 +57,7 @@ class TaskSource:
         finished at time 0, so that the wait ends and reports the error.
         """
         try:
-            if wait_s:
+            if wait_s and self.info is None:
                 with suppress(WaitTimeout):
                     self.info = yield from client_call(self.app, Client.wait, self.id, wait_s)
             while self.info is None:
@@ -70,6 +71,32 @@ class TaskSource:
         except NotFound:
             return 0
         return round((self.info.ended_at or 0) * 1000)
+
+
+def find_unfinished(sources: Iterable[Source], wait_s: float = 0) -> Effects[set[Source]]:
+    """Return the unfinished tasks among ``sources``, and store the details of the finished ones if they fit the reply.
+
+    With ``wait_s``, first wait that long for any of the tasks, which must then belong to one app. A task that does not
+    exist does not count as unfinished.
+    """
+    by_app: dict[int, list[TaskSource]] = {}
+    for source in sources:
+        if isinstance(source, TaskSource) and source.info is None:
+            by_app.setdefault(id(source.app), []).append(source)
+    unfinished: set[Source] = set()
+    for tasks in by_app.values():
+        ids = [task.id for task in tasks]  # A concurrent request can change a source's ID.
+        watch = Watch(ids)
+        finished = yield from client_call(tasks[0].app, Client._wait_any, watch, wait_s)
+        while watch.has_more:
+            finished += yield from client_call(tasks[0].app, Client._wait_any, watch, 0)
+        infos = {task.id: decode.task_info(task.view, task.log_index) for task in finished if task.view is not None}
+        for task, task_id in zip(tasks, ids, strict=True):
+            if task_id in watch.ids:
+                unfinished.add(task)
+            elif (info := infos.get(task_id)) is not None and info.replaced_by is None and task.info is None:
+                task.info = info
+    return unfinished
 
 
 def retry_during_outages[T](step_log: StepLog, request: Callable[[], Effects[T]]) -> Effects[T]:

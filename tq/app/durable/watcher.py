@@ -20,18 +20,17 @@ from __future__ import annotations
 import heapq
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from itertools import count
 from typing import Final
 
 from tq.app.durable.effects import Alarm
-from tq.app.durable.sources import OUTAGE_PAUSE_S, Source, TaskSource
+from tq.app.durable.sources import OUTAGE_PAUSE_S, Source, TaskSource, find_unfinished
 from tq.app.durable.step_call import DurableOperation
 from tq.app.effects import Effects, client_call
 from tq.client.sync_client import Client
 from tq.errors import NotFound, TqError
-from tq.model.enums import FINAL_STATE_NAMES
 from tq.util.event_loop import current_loop_library
 from tq.worker.durable.continuation import check_wait
 from tq.worker.durable.late_calls import check_not_dropped
@@ -117,6 +116,7 @@ class _Watcher:
         self._ending_wait: _Wait | None = None  # No other wait ends until this one is removed.
         # Whether ``_polling_wait`` is in a request that the broker holds open.
         self._is_long_polling = False
+        self._can_scans_wait = False  # The last scan found only sources that one long poll can await.
         self._has_just_checked = False  # The previous polling round got a response from the broker.
         self._is_offline = False  # The last request failed with a retryable error.
         self._checked_through_ms = 0  # Every source that was ready by this log time has been found.
@@ -187,8 +187,8 @@ class _Watcher:
         1. If the earliest wait is ready, it is ended.
         2. Otherwise the task may be suspended, provided that no wait is unchecked or the broker is unavailable.
         3. If the task keeps running and awaits only timers, the round sleeps. If it awaits a single source, the round
-           long-polls the broker. If it awaits several, the round queries them all (a *scan*), at a limited rate.
-           Between scans, only unchecked waits are queried.
+           long-polls the broker. If it awaits several, the round queries them all (a *scan*), at a limited rate. A scan
+           of one app's tasks is a long poll too. Between scans, only unchecked waits are queried.
         """
         yield from poller.operation.until_blocked()
         if self._step_log.is_closed or self._step_log.is_stopping:
@@ -211,7 +211,7 @@ class _Watcher:
         elif len(self._waits) == 1 and len(poller.sources) == 1 and until_earliest_ms > 0:
             yield from self._long_poll(poller, wait_ms)
         elif (scan_in_ms := self._scan_in_ms(is_urgent=until_earliest_ms <= 0)) <= 0:
-            yield from self._scan(is_linearizable=until_earliest_ms <= 0)
+            yield from self._scan(poller, wait_ms, is_linearizable=until_earliest_ms <= 0)
         elif self._unchecked_waits:
             yield from self._check_sources(list(self._unchecked_waits))
         else:
@@ -272,26 +272,32 @@ class _Watcher:
         pause between scans.
 
         A task that has been idle for long is also scanned less often: the pause is at least a quarter of its idle time,
-        up to ``POLL_MS_MAX``. That rule does not apply if a wait's deadline has passed (``is_urgent``).
+        up to ``POLL_MS_MAX``. That rule does not apply if a wait's deadline has passed (``is_urgent``), or if the scans
+        wait at the broker.
         """
         pause_ms = SCAN_MS_MIN + len(self._waits_with_pending_sources) // SOURCES_PER_SCAN_MS
-        if not is_urgent:
+        if not is_urgent and not self._can_scans_wait:
             pause_ms = max(pause_ms, min(self._step_log.waits.idle_ms // 4, POLL_MS_MAX))
         return self._last_scan_ms + pause_ms - self._step_log.now_ms
 
     def _long_poll(self, wait: _Wait, wait_ms: int) -> Effects[None]:
         """Wait up to ``wait_ms`` for the only awaited task or signal, using a request that the broker holds open."""
+        with self._long_polling(wait):
+            self._store_ready_time(wait, 0, (yield from wait.sources[0].peek(wait_ms / 1000)))
+        self._mark_checked([wait])
+
+    @contextmanager
+    def _long_polling(self, poller: _Wait) -> Iterator[None]:
         self._is_long_polling = True
         try:
-            self._store_ready_time(wait, 0, (yield from wait.sources[0].peek(wait_ms / 1000)))
+            yield
         finally:
-            if self._polling_wait is wait:
+            if self._polling_wait is poller:
                 self._is_long_polling = False
             elif self._polling_wait is not None:  # A wait that was added meanwhile has taken over the polling.
                 self._polling_wait.alarm.ring()
-        self._mark_checked([wait])
 
-    def _scan(self, *, is_linearizable: bool) -> Effects[None]:
+    def _scan(self, poller: _Wait, wait_ms: int, *, is_linearizable: bool) -> Effects[None]:
         """Ask the broker about every task and signal that is still awaited.
 
         A wait may time out only if nothing that it awaits was ready before its deadline, and a lagging node could miss
@@ -299,25 +305,33 @@ class _Watcher:
         which its reads are up to date. ``_checked_through_ms`` then records the time up to which no event was missed.
         """
         started_ms, waits = self._step_log.log_ms, list(self._waits_with_pending_sources)
+        sources = [wait.sources[index] for wait in waits for index in wait.pending]
+        self._can_scans_wait = all(isinstance(each, TaskSource) and each.app is sources[0].app for each in sources)
+        self._last_scan_ms = self._step_log.now_ms
         if is_linearizable:
             # Only the freshness of this read matters, so it requests the running task itself without any details
             # (``parts=0``).
             for app in {id(source.app): source.app for wait in waits for source in wait.sources if source.app}.values():
                 with suppress(NotFound):  # A client's later reads are at least as recent as this one.
                     yield from client_call(app, Client.get, self._step_log.context.id, parts=0, linearizable=True)
-        yield from self._check_sources(waits)
+        # An unchecked wait needs a prompt reply, because no wait can end and the task cannot be suspended before that.
+        if self._can_scans_wait and not is_linearizable and not self._unchecked_waits:
+            with self._long_polling(poller):
+                yield from self._check_sources(waits, wait_ms)
+        else:
+            yield from self._check_sources(waits)
         self._last_scan_ms = self._step_log.now_ms
         if is_linearizable:
             self._checked_through_ms = started_ms
 
-    def _check_sources(self, waits: Sequence[_Wait]) -> Effects[None]:
+    def _check_sources(self, waits: Sequence[_Wait], wait_ms: int = 0) -> Effects[None]:
         """Check which of the tasks and signals that these waits are waiting for have become ready.
 
-        A batched request first returns only the states of the tasks. Each task that is not reported as unfinished, and
-        each signal, is then checked with a request of its own. Waits that are removed during the requests are skipped.
+        One request covers the tasks. Each signal, and each task that is missing, replaced or large, needs a request of
+        its own. Waits that are removed during the requests are skipped.
         """
         pending = [(wait, index, wait.sources[index]) for wait in waits for index in sorted(wait.pending)]
-        unfinished = yield from _find_unfinished(source for _wait, _index, source in pending)
+        unfinished = yield from find_unfinished((source for _wait, _index, source in pending), wait_ms / 1000)
         for wait, index, source in pending:
             if source not in unfinished and wait in self._waits:
                 # ``peek(0)`` returns the time at which the source became ready, or None, without waiting.
@@ -341,21 +355,3 @@ class _Watcher:
         for wait in waits:
             self._unchecked_waits.pop(wait, None)
         self._has_just_checked, self._is_offline = True, False
-
-
-def _find_unfinished(sources: Iterable[Source]) -> Effects[set[Source]]:
-    """Return the awaited tasks among ``sources`` that are unfinished, using one request per app and 1,000 tasks.
-
-    A task that does not exist has no state, and does not count as unfinished.
-    """
-    by_app: dict[int, list[TaskSource]] = {}
-    for source in sources:
-        if isinstance(source, TaskSource):
-            by_app.setdefault(id(source.app), []).append(source)
-    unfinished: set[Source] = set()
-    for tasks in by_app.values():
-        states = yield from client_call(tasks[0].app, Client.states, [task.id for task in tasks])
-        unfinished.update(
-            task for task, state in zip(tasks, states, strict=True) if state and state not in FINAL_STATE_NAMES
-        )
-    return unfinished

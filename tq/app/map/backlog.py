@@ -12,8 +12,10 @@ from tq.app.interfaces import AppInterface
 from tq.app.map.results_file import ResultsFile, Row
 from tq.client import decode
 from tq.client.clock import SteadyClock
+from tq.client.ids import to_bytes, to_text
 from tq.client.models import TaskInfo, state_name
 from tq.client.operations.pipelined import UndecodedTask
+from tq.client.operations.watches import Watch
 from tq.client.sync_client import Client
 from tq.errors import BrokerUnavailable, NotFound, RemoteError, TqError, WaitTimeout
 from tq.model.enums import FINAL_STATE_NAMES, PART_HISTORY, PART_RESULT
@@ -115,7 +117,14 @@ class Backlog:
 
     def _get_outcomes(self, ids: list[str]) -> Effects[dict[str, Outcome]]:
         """Return the outcomes of those of the tasks that are finished or deleted."""
-        tasks = yield from self._get(ids, PART_RESULT)
+        watch, finished = Watch([to_bytes("id", id) for id in ids], parts=PART_RESULT), []
+        while watch.ids and (watch.has_more or not watch.has_started):
+            finished += yield from client_call(self._app, Client._wait_any, watch, 0)
+        found: dict[str, UndecodedTask | None] = {
+            to_text(id): UndecodedTask(view, index) for id, view, index in finished if view is not None
+        }
+        found.update((yield from self._get([to_text(task.id) for task in finished if task.view is None], PART_RESULT)))
+        tasks = [(id, found[id]) for id in ids if id in found]
         return {id: outcome for id, task in tasks if (outcome := _to_outcome(id, task)) is not None}
 
     def _get_histories(self, ids: Iterable[str]) -> Effects[dict[str, TaskInfo]]:

@@ -37,7 +37,8 @@ IDENTIFYING_FILTERS: Final = ("id_prefix", "tag", "payload")
 """The filters with which a listing looks for particular tasks."""
 
 TaskRead = m.GetTask | m.WaitTask | m.ExplainTask | m.GroupMembers | m.GetValues | m.GetWorkflow
-Lookup = TaskRead | m.Crons | m.Jobs | m.Limits | m.Queues | m.GetStates | m.GetSteps | m.ListTasks | m.GetKeyValues
+TasksRead = m.GetStates | m.WaitTasks
+Lookup = TaskRead | TasksRead | m.Crons | m.Jobs | m.Limits | m.Queues | m.GetSteps | m.ListTasks | m.GetKeyValues
 LOOKUPS: Final[tuple[type[m.Request], ...]] = get_args(Lookup)
 """The reads that can name an object."""
 
@@ -132,7 +133,7 @@ class ReadMisses:
         if self._context.router.is_serving:
             return False
         match message:
-            case m.GetStates():
+            case m.GetStates() | m.WaitTasks():
                 return not all(self._knows_task(requester, id) for id in message.ids)
             case m.GetSteps():
                 return not self._knows_task(requester, message.id)

@@ -7,6 +7,7 @@ connection closes.
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -40,6 +41,26 @@ class Wait:
     deadline: Deadline | None = None
 
 
+class Watch:
+    """The unreported tasks of a wait for several tasks (``handlers/watches.py``).
+
+    Attributes:
+        finished: A heap of (log time, sequence number, ID).
+        is_lost: The watch may have missed the end of a task.
+    """
+
+    def __init__(self) -> None:
+        self.unfinished: set[bytes] = set()
+        self.finished: list[tuple[float, int, bytes]] = []
+        self.is_lost = False
+        self.size = 0  # The number of IDs that count toward the node's limit.
+        self._count = 0
+
+    def add_finished(self, id: bytes, ended_ms: float) -> None:
+        self._count += 1
+        heapq.heappush(self.finished, (ended_ms, self._count, id))
+
+
 WaitTable = dict[Any, dict[Wait, None]]
 """The waits for each task ID or index, in the order of their creation."""
 
@@ -49,13 +70,15 @@ class WaitRegistry:
 
     def __init__(self, deadlines: Deadlines) -> None:
         self._deadlines = deadlines
-        # The waits for tasks and groups by ID, and the waits for signals by (task ID, signal name).
+        # The waits for tasks and groups by ID, for signals by (task ID, signal name), and for watches.
         self._by_task: WaitTable = {}
         self._by_values: WaitTable = {}  # The waits for a task to set a value or to finish, by its ID.
         self._by_index: WaitTable = {}
         # A heap of the awaited log indexes. It can still contain indexes whose waits have ended.
         self._indexes: list[int] = []
         self._count = 0
+        self._watches: dict[bytes, list[Watch]] = {}  # By the ID of each unfinished task.
+        self._watched_count = 0
 
     def wait_for_task(self, id: bytes, wait_ms: int, callback: Callable[[bool], None]) -> Callable[[], object]:
         """Call ``callback`` once: with True when the task finishes, or with False after ``wait_ms``.
@@ -63,6 +86,36 @@ class WaitRegistry:
         Returns a function that cancels the wait.
         """
         return self._wait_for(self._by_task, id, wait_ms, callback)
+
+    def watch(self, watch: Watch, ids: list[bytes]) -> None:
+        """Add unfinished tasks to a watch. Raises ``Backpressure`` if the node's watches have too many tasks."""
+        size = len(watch.finished) + len(watch.unfinished) + len(ids)
+        if self._watched_count + size - watch.size > limits.WATCHED_TASKS_MAX:
+            raise Backpressure("this node has reached its limit of awaited tasks", retry_after=1)
+        self._watched_count += size - watch.size
+        watch.size = size
+        for id in ids:
+            self.watch_again(watch, id)
+
+    def watch_again(self, watch: Watch, id: bytes) -> None:
+        """Wait for an unfinished task that the watch's size already includes."""
+        if id not in watch.unfinished:
+            watch.unfinished.add(id)
+            self._watches.setdefault(id, []).append(watch)
+
+    def unwatch(self, watch: Watch) -> None:
+        """Release a watch, which is then lost."""
+        for id in watch.unfinished:
+            watches = self._watches[id]
+            watches.remove(watch)
+            if not watches:
+                del self._watches[id]
+        self._watched_count -= watch.size
+        watch.unfinished, watch.finished, watch.size, watch.is_lost = set(), [], 0, True
+
+    def wait_for_watch(self, watch: Watch, wait_ms: int, callback: Callable[[bool], None]) -> Callable[[], object]:
+        """Like ``wait_for_task``, but wait until an entry finishes some of a watch's tasks, or the watch is lost."""
+        return self._wait_for(self._by_task, watch, wait_ms, callback)
 
     def wait_for_signal(
         self, id: bytes, name: str, wait_ms: int, callback: Callable[[bool], None]
@@ -114,7 +167,21 @@ class WaitRegistry:
                 if run.kind in FINAL_EVENTS and not table.keys().isdisjoint(run.ids):
                     for id in run.ids:
                         self._finish_all(table, id, True)
+        if self._watches:
+            self._update_watches(events)
         self.on_index_applied(index)
+
+    def _update_watches(self, events: EventBatch) -> None:
+        changed: dict[Watch, None] = {}
+        for run in events.runs:
+            if run.kind in FINAL_EVENTS and not self._watches.keys().isdisjoint(run.ids):
+                for id in run.ids:
+                    for watch in self._watches.pop(id, ()):
+                        watch.unfinished.remove(id)
+                        watch.add_finished(id, math.inf)  # It follows the tasks that had finished when they were added.
+                        changed[watch] = None
+        for watch in changed:
+            self._finish_all(self._by_task, watch, True)
 
     def on_index_applied(self, index: int) -> None:
         """End the waits for all log indexes up to ``index``, and pass True (success) to their callbacks."""
@@ -127,6 +194,8 @@ class WaitRegistry:
         The node never applied the entries that the snapshot replaces, so any task may have finished unnoticed. All
         waits for tasks and signals therefore end, and their callers check the state again.
         """
+        for watch in {watch: None for watches in self._watches.values() for watch in watches}:
+            self.unwatch(watch)
         for table in (self._by_task, self._by_values):
             for id in list(table):
                 self._finish_all(table, id, True)
@@ -139,7 +208,7 @@ class WaitRegistry:
                 self._finish_all(table, key, False)
 
     def is_awaited(self, id: bytes) -> bool:
-        return id in self._by_task or id in self._by_values
+        return id in self._by_task or id in self._by_values or id in self._watches
 
     def __len__(self) -> int:
         return self._count

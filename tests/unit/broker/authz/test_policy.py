@@ -63,6 +63,7 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
         ],
     ],
     m.WaitTask: [(HIDDEN, 0), (THEIR_GROUP, 0)],
+    m.WaitTasks: [([HIDDEN, THEIR_GROUP, NOWHERE], 0)],
     m.CancelTask: [([HIDDEN, THEIR_GROUP, NOWHERE], 0)],
     m.RetryTasks: [
         (AN_ID, [THEIR_DEAD, THEIR_GROUP, SKIPPED]),

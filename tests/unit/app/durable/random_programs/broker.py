@@ -133,6 +133,12 @@ class Broker:
                     lambda: self.state_of(request.id) in FINAL_STATE_NAMES, request.wait_ms
                 )
                 return m.WaitReply(0, 0, has_ended, queries.get_task(self.txn, request.id, request.parts))
+            case m.WaitTasks():
+                finished = await self._long_poll(
+                    lambda: [id for id in request.ids if self.state_of(id) in FINAL_STATE_NAMES], request.wait_ms
+                )
+                rows = [[id, queries.get_task(self.txn, id, request.parts)] for id in finished]
+                return m.WaitTasksReply(0, 0, rows, False, False)
             case m.PeekSignal():
                 peek = partial(mailbox.peek, self.txn, request.id, request.name, request.after)
                 found = await self._long_poll(peek, request.wait_ms)
