@@ -59,7 +59,7 @@ def read_task(txn: ReadTxn, id: bytes) -> dict[str, Any] | None:
         "reason": t.REASON_NAMES[task.reason],
         "due_ms": task.due_ms or None if task.state is State.SCHEDULED or task.reason in SUSPENDED_REASONS else None,
         "deadline_ms": task.deadline_ms or None,
-        "expires_ms": task.expires_ms or None,
+        "expires_ms": task.expiry_timer_ms or None,
         "ended_ms": task.ended_ms or None,
         "result": None if result is None else tuple(cbor.loads(result)),
         "history": past,

@@ -67,7 +67,7 @@ def task_view(
         "due_ms": (task.due_ms or None) if has_due_time else None,
         "started_ms": task.started_ms or None,
         "ended_ms": task.ended_ms or None,
-        "expires_ms": task.expires_ms or None,
+        "expires_ms": task.expiry_timer_ms or None,
         "deadline_ms": task.deadline_ms or None,
         "timeout_ms": task.timeout_ms or None,
         "reason": t.REASON_NAMES[task.reason],
