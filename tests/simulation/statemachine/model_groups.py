@@ -155,6 +155,11 @@ class Groups:
 
     def finish(self) -> None:
         """Update the groups at the end of an entry."""
+        self.advance()
+        for group in self.groups.values():
+            group.alone = False
+
+    def advance(self) -> None:
         while True:
             self.settle()
             if self.model.edges.notifications:
@@ -163,8 +168,6 @@ class Groups:
                 self.run_work(*self.work_queue.pop(0))
             else:
                 break
-        for group in self.groups.values():
-            group.alone = False
 
     def settle(self) -> None:
         while True:

@@ -915,3 +915,19 @@ def test_claim_without_a_free_slot_is_never_parked(rig):
     assert peer.call(m.ClaimTask, session, 2, [], 10, 20_000, 0).grants == []
     assert len(peer.call(m.ClaimTask, session, 3, [], 10, 20_000, 1).grants) == 2
     assert rig.node.last_index == index + 2
+
+
+@pytest.mark.parametrize("link", [{"order_key": "k"}, {"depends_on": ((task_id(1), ON_DONE),)}])
+@pytest.mark.parametrize("claims_first", [True, False])
+def test_successor_is_granted_in_the_entry_of_its_predecessors_outcome(link, claims_first):
+    rig = BrokerRig()
+    peer = rig.connect()
+    peer.submit(task(1, order_key=link.get("order_key")), task(2, **link))
+    session = peer.register()
+    (grant,) = peer.claim(session, 1)
+    claim = peer.send_claim(session, 2, 1, 30_000) if claims_first else None
+    rig.settle()
+    report = peer.ask(m.TaskResult, session, [complete(grant)])
+    claim = claim or peer.send_claim(session, 2, 1, 30_000)
+    rig.settle()
+    assert (len(peer.reply(claim).grants), peer.reply(claim).index) == (1, peer.reply(report).index)
