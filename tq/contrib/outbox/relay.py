@@ -26,13 +26,14 @@ import socket
 import threading
 import traceback
 from collections.abc import Iterable, Sequence
+from itertools import takewhile
 from types import TracebackType
 from typing import Any, Final, Self
 
 import attrs
 
 from tq.client.models import Submitted
-from tq.client.operations.outbox import is_atomic_batch, memory_window_ms, send
+from tq.client.operations.outbox import is_atomic_batch, is_independent, memory_window_ms, send, send_independent
 from tq.client.operations.submits import find_rejection_cause
 from tq.client.sync_client import Client, client_method
 from tq.client.unknown_outcome import is_outcome_unknown
@@ -53,6 +54,7 @@ from tq.contrib.outbox.rows import COLUMNS, Row, escape_unprintable
 from tq.contrib.outbox.tables import open_database
 from tq.errors import (
     Backpressure,
+    BrokerUnavailable,
     ConfigError,
     Conflict,
     InvalidRequest,
@@ -74,6 +76,7 @@ log = logging.getLogger("tq.outbox")
 
 BATCH_BYTES: Final = 4 * MIB
 """The most row data that is in memory at a time, unless a single row is larger."""
+WORKFLOWS_IN_FLIGHT_MAX: Final = 100
 SEND_TIMEOUT_S: Final = 5.0
 """The timeout of one broker request. It is shorter than the lease."""
 POSTGRESQL_POLL_S: Final = 0.25
@@ -100,6 +103,7 @@ TASK_REJECTIONS: Final = (InvalidRequest, PayloadTooLarge, Unsupported, NotFound
 """The errors that reject a whole request because of one of its tasks. Other errors are unrelated to the tasks."""
 
 _send = client_method(send)
+_send_independent = client_method(send_independent)
 _fetch_deduplication_window_ms = client_method(memory_window_ms)
 
 
@@ -547,7 +551,7 @@ class Relay:
         """Send rows in order and record each outcome. Raises TqError if the brokers accept no tasks now.
 
         A row that contains an atomic batch gets its own request, and consecutive ordinary rows with the same parent
-        share one. Rows for full queues are skipped.
+        share one. The requests of independent batches overlap. Rows for full queues are skipped.
 
         This relay may send only while it holds a lease in the database. Afterwards, another relay may send the same
         rows. To stay well within the lease, sending stops after half of its duration.
@@ -555,10 +559,44 @@ class Relay:
         until_ms = self._clock.wall_ms() + LEASE_MS // 2
         while rows and self._clock.wall_ms() < until_ms:
             parent = read_parent(rows[0].type)
+            if len(independent := self._take_independent(rows)) > 1:
+                rows = rows[len(independent) :]
+                self._send_together(independent, until_ms)
+                continue
             ends = (n for n, row in enumerate(rows) if is_atomic_batch(row.data) or read_parent(row.type) != parent)
             count = max(1, next(ends, len(rows)))  # An atomic batch at the front is sent by itself.
             request_rows, rows = rows[:count], rows[count:]
             self._send_request([row for row in request_rows if row.queue not in self._skipped_queues])
+
+    def _take_independent(self, rows: list[Row]) -> list[Row]:
+        """Return the leading rows that may be in flight together. A queue that was full gets one row at a time."""
+        parent = read_parent(rows[0].type)
+
+        def may_overlap(row: Row) -> bool:
+            is_open = row.queue not in self._queue_backoff_ms and row.queue not in self._skipped_queues
+            return is_open and read_parent(row.type) == parent and is_independent(row.data)
+
+        return [*takewhile(may_overlap, rows[:WORKFLOWS_IN_FLIGHT_MAX])]
+
+    def _send_together(self, rows: list[Row], until_ms: int) -> None:
+        """Send independent rows. Each that is not accepted is sent again by itself, which classifies its error."""
+        seqs, parent = {row.seq for row in rows}, read_parent(rows[0].type)
+        self._certainly_unsent = [row for row in self._certainly_unsent if row.seq not in seqs]
+        errors = _send_independent(self._client, [(row.data, row.waited_ms) for row in rows], SEND_TIMEOUT_S, parent)
+        failed = []
+        for row, error in zip(rows, errors, strict=True):
+            if error is None:
+                self._delivered.append(row)
+            elif row.is_first_attempt and not is_outcome_unknown(error) and not isinstance(error, ProtocolError):
+                self._certainly_unsent.append(row)
+                failed.append(row)
+            else:
+                failed.append(attrs.evolve(row, is_first_attempt=False))
+        if outage := next((error for error in errors if isinstance(error, BrokerUnavailable)), None):
+            raise outage
+        for row in failed:
+            if row.queue not in self._skipped_queues and self._clock.wall_ms() < until_ms:
+                self._send_request([row])
 
     def _send_request(self, rows: list[Row]) -> None:
         """Submit these outbox rows in one request, and note the outcome of each.

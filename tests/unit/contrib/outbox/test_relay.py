@@ -289,3 +289,31 @@ def test_a_misplaced_address_is_not_quoted(before: list[str]) -> None:
 def test_a_valid_address_is_shown_without_its_password() -> None:
     assert redact_url(f"postgresql://shop:a#b?{SECRET}@db/shop") == "postgresql://shop:...@db/shop"
     assert redact_url(f"postgresql://db:5432/shop?password=a@{SECRET}") == "postgresql://db:5432/shop"
+
+
+# ---- workflows -----------------------------------------------------------------------------------------
+
+
+def submit_chains(connection, options):
+    with connection, begin_outbox(connection):
+        return [double.options(**each).task(n).then(double).submit() for n, each in enumerate(options)]
+
+
+@pytest.mark.parametrize(("options", "is_together"), [({}, True), ({"order_key": "k"}, False)])
+def test_workflows_share_log_entries_unless_their_order_matters(url, connection, broker, options, is_together):
+    handles = submit_chains(connection, [options] * 20)
+    broker.client.queues()
+    first_index = broker.client.last_index
+    assert Relay(url, app).send() == 20
+    assert broker.client.states([handle.steps[0].id for handle in handles]) == ["pending"] * 20
+    assert (broker.client.last_index - first_index < 5) == is_together
+
+
+def test_full_queue_keeps_only_its_own_workflows_in_the_outbox(url, connection, broker):
+    broker.client.set_queue("small", max_length=2)
+    handles = submit_chains(connection, [{"queue": "small"}, {}] * 4)
+    assert Relay(url, app).send() == 6
+    assert connection.execute("SELECT queue, sent_ms, error FROM tq_outbox").fetchall() == [("small", None, None)] * 2
+    broker.client.set_queue("small", max_length=10)
+    assert Relay(url, app).send() == 2
+    assert broker.client.states([handle.steps[0].id for handle in handles]) == ["pending"] * 8
