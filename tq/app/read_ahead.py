@@ -36,40 +36,40 @@ _LAST: Final[ContextVar[weakref.ref[ReadAhead] | None]] = ContextVar("tq_last_ha
 class ReadAhead:
     """One handle's link, window and fetched result. Threads may race on it, which costs at most a request."""
 
-    __slots__ = ("__weakref__", "_app", "_fetched", "_id", "_is_read", "_next", "_window")
+    __slots__ = ("__weakref__", "app", "fetched", "id", "is_read", "next", "window")
 
     def __init__(self, app: AppInterface, id: bytes) -> None:
-        self._app = app
-        self._id = id
-        self._next: weakref.ref[ReadAhead] | None = None
-        self._window = 0
-        self._fetched: FinishedTask | None = None
-        self._is_read = False
+        self.app = app
+        self.id = id
+        self.next: weakref.ref[ReadAhead] | None = None
+        self.window = 0
+        self.fetched: FinishedTask | None = None
+        self.is_read = False
 
     def link(self) -> None:
         """Make this handle the successor of the one that the caller created last."""
         link, last = weakref.ref(self), _LAST.get()
-        if last is not None and (previous := last()) is not None and previous._app is self._app:
-            previous._next = link
+        if last is not None and (previous := last()) is not None and previous.app is self.app:
+            previous.next = link
         _LAST.set(link)
 
     def keep(self, task: FinishedTask) -> None:
         if task.view is not None and task.view["state"] == "completed":
-            self._fetched = task
+            self.fetched = task
 
     def take(self) -> TaskInfo | None:
         """Start a read, and return the completed task if it has been fetched. Otherwise, call ``fetch`` afterwards."""
-        task, self._fetched, self._is_read = self._fetched, None, True
+        task, self.fetched, self.is_read = self.fetched, None, True
         if task is None or task.view is None:
             return None
-        self._pass_window(self._window)
+        self._pass_window(self.window)
         return decode.task_info(task.view, task.log_index)
 
     def fetch(self, seconds_left: float | None = None) -> Effects[None]:
         """Fetch the results in this handle's window, after its own task has finished."""
-        window, self._window = self._window, 0
+        window, self.window = self.window, 0
         timeout = TIMEOUT_S if seconds_left is None else min(seconds_left, TIMEOUT_S)
-        app, finished = self._app, []
+        app, finished = self.app, []
         successors = self._list_successors(window) if timeout > 0 else {}
         if successors and (not app.has_client_override or isinstance(app.client, ClientBase)):
             with suppress(TqError):  # The caller has its result, and the next read reports any lasting error.
@@ -81,17 +81,17 @@ class ReadAhead:
     def _list_successors(self, count: int) -> dict[bytes, ReadAhead]:
         successors, each = {}, self
         for _ in range(count):
-            if (following := each._successor) is None:
+            if (following := each.successor) is None:
                 break
             each = following
-            if not each._is_read and each._fetched is None:
-                successors[each._id] = each
+            if not each.is_read and each.fetched is None:
+                successors[each.id] = each
         return successors
 
     def _pass_window(self, window: int) -> None:
-        if (successor := self._successor) is not None and not successor._is_read:
-            successor._window = min(max(window, WINDOW_MIN), limits.WATCH_REPLY_TASKS_MAX)
+        if (successor := self.successor) is not None and not successor.is_read:
+            successor.window = min(max(window, WINDOW_MIN), limits.WATCH_REPLY_TASKS_MAX)
 
     @property
-    def _successor(self) -> ReadAhead | None:
-        return None if self._next is None else self._next()
+    def successor(self) -> ReadAhead | None:
+        return None if self.next is None else self.next()

@@ -181,7 +181,7 @@ def test_connection_states_match_code() -> None:
         ("Task types per session", limits.SESSION_TYPES_MAX),
         ("Queues per session", limits.SESSION_QUEUES_MAX),
         ("CLAIM_TASK wait (ms)", limits.CLAIM_WAIT_MS_MAX),
-        ("WAIT_TASK and GET_VALUES wait (ms)", limits.WAIT_MS_MAX),
+        ("WAIT_TASK, WAIT_TASKS and GET_VALUES wait (ms)", limits.WAIT_MS_MAX),
         ("Tasks per page", limits.LIST_TASKS_MAX),
         ("Any duration (ms)", limits.DURATION_MS_MAX),
         ("Time to send HELLO (ms)", limits.HELLO_TIMEOUT_MS),
