@@ -23,6 +23,7 @@ NODES ?= 1
 SEED ?=
 RUNS ?=
 ROUNDS ?=
+SYNC_MS ?=
 KIND ?=
 LINKS ?=
 HOSTS ?=
@@ -151,10 +152,14 @@ mutants: $(INSTALLED)  ## break a copy of the code with each mutation, and requi
 	$(BIN)/python -m tests.tools.mutants $(if $(ONLY),--only "$(ONLY)") $(if $(SEARCH),--search) $(if $(QUICK),--quick)
 
 ## Measure
-.PHONY: bench bench-docs bench-peers
+.PHONY: bench bench-sweep bench-docs bench-peers
 
 bench: $(INSTALLED_TQ)  ## run the benchmarks once [NODES=3]
 	$(BIN)/tq bench --nodes $(NODES)
+
+bench-sweep: $(INSTALLED)  ## compare each feature's cost with the previous release [NODES=3] [SYNC_MS=2] [ROUNDS=7] [ONLY=pattern]
+	$(BIN)/python -m tests.tools.sweep --nodes $(NODES) $(if $(SYNC_MS),--sync-ms $(SYNC_MS)) \
+		$(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(ONLY),--only "$(ONLY)")
 
 bench-docs: $(INSTALLED)  ## measure tq, and update the figures in the manual and the README [PART=capacity, steady or targets] [ROUNDS=5]
 	$(BIN)/python -m tests.tools.performance $(PART) $(if $(ROUNDS),--rounds $(ROUNDS))
