@@ -109,6 +109,12 @@ class MachineBroker:
             case m.WaitTask():
                 task = queries.get_task(txn, request.id, request.parts)
                 return m.WaitReply(rid, self.machine.index, task["state"] in END_NAMES, task)
+            case m.WaitTasks():
+                ids = [id for id in request.ids if queries.ended_ms_of(txn, id)]
+                rows = [[id, queries.get_task(txn, id, request.parts)] for id in ids]
+                return m.WaitTasksReply(rid, self.machine.index, rows, False, False)
+            case m.Ping():  # A client sends it if a busy machine delays a response.
+                return m.PingReply(rid, self.machine.index)
             case m.ListTasks():
                 tasks, cursor = queries.list_tasks(
                     txn, request.filter, request.limit, request.cursor, oldest_first=request.oldest_first
