@@ -26,6 +26,7 @@ REAL_TIME = [
     "tests/tools/peers/embedded/work.py",
     "tests/tools/peers/task_path.py",
     "tests/tools/peers/tasks.py",
+    "tests/tools/rejoin.py",
     "tests/tools/sizing.py",
     "tests/tools/soak/*",
     "tests/tools/storm/*",

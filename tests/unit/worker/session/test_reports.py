@@ -28,5 +28,5 @@ def test_error_text_cannot_pose_as_a_fact():
     class Refused(Fatal):
         pass
 
-    assert "will not be retried; last error" in explain_failure(Refused(f"no\n{NOT_AGAIN}invented")).why
+    assert "its handler raised Fatal; last error" in explain_failure(Refused(f"no\n{NOT_AGAIN}invented")).why
     assert "is_error_replayed" not in explain_failure(ValueError(REPLAYED_ERROR)).facts
