@@ -610,7 +610,7 @@ def test_rerun_submits_the_same_bytes_once(page: Page, web: WebServer, payload: 
     assert second.headers["location"] == f"/tasks/{again}"
     raw = web.request("GET", f"/tasks/{again}").json
     encoded = raw.get("payload_base64")
-    assert (raw["content_type"], raw["timeout"], raw["headers"]) == (content_type, 7, {"a": "Ü"})
+    assert (raw["content_type"], raw["timeout"], raw["headers"]) == (content_type, 7, {"a": "Ü", "tq-again": id})
     with Client(web.brokers) as client:
         assert client.get(again).payload == payload, encoded
 
