@@ -29,6 +29,7 @@ class Remedies(NamedTuple):
     stuck_tasks: Remedy
     failing_worker: Remedy
     lost_worker: Remedy
+    mismatch: Remedy
 
 
 SEPARATE_REMEDIES: Final = Remedies(
@@ -43,6 +44,7 @@ SEPARATE_REMEDIES: Final = Remedies(
     stuck_tasks=Remedy("restart the worker", "tq workers"),
     failing_worker=Remedy("check its log, and stop it if it is broken", "tq workers drain {}"),
     lost_worker=Remedy("check its log and its machine, and that it has been replaced", "tq workers"),
+    mismatch=Remedy("run the release that began them with `tq worker --fallback`, or else resolve them", "tq resolve"),
 )
 EMBEDDED_REMEDIES: Final = Remedies(
     no_worker=Remedy("start or restart the application that runs the tasks"),
@@ -57,4 +59,5 @@ EMBEDDED_REMEDIES: Final = Remedies(
     ),
     failing_worker=Remedy("check the application's log, and restart the application if that process is broken"),
     lost_worker=Remedy("check the application's log for a crash"),
+    mismatch=Remedy("deploy matching code, or resolve the tasks", "tq resolve"),
 )

@@ -12,12 +12,12 @@ from collections.abc import Sequence
 import pytest
 
 from tests.simulation.statemachine.cleanup_generator import CleanupGenerator
-from tests.simulation.statemachine.generator import SESSIONS, CommandGenerator
+from tests.simulation.statemachine.generator import QUEUES, SESSIONS, TYPES, CommandGenerator
 from tests.simulation.statemachine.harness import Harness
 from tests.simulation.statemachine.model_formats import FORMAT_BY_COMMAND, UNMODELLED, needed_format
 from tq import limits
 from tq.errors import InvalidRequest
-from tq.model.enums import Outcome
+from tq.model.enums import FALLBACK_MARK, Feature, Outcome
 from tq.statemachine import commands as c
 from tq.statemachine.decode import decode, to_array
 from tq.statemachine.results import ApplyResult
@@ -30,6 +30,7 @@ ENTRIES = 200
 DRAINED_EVERY = 100
 CHECKED_EVERY = 5 if LONG else 40  # Responses are compared immediately.
 SMALL = {"MAILBOX_SIGNALS_MAX": 3, "STEP_LOG_ROWS_MAX": 6, "RESERVE_ROWS": 2, "TASK_VALUES_MAX": 2}
+FALLBACKS = [f"fallback-{number}".encode().ljust(16, b"\0") for number in range(2)]
 UNMODELLED_OUTCOMES = {Outcome.FOLLOW}  # test_everything.py checks delegation against invariants.
 
 
@@ -108,3 +109,28 @@ def test_every_command_matches_the_model(first_seed: int) -> None:
 @pytest.mark.parametrize("seed", range(64) if LONG else (1, 2, 14))
 def test_cleanup_matches_the_model(seed: int) -> None:
     run(seed, ModelledCleanupGenerator)
+
+
+class FallbackGenerator(ModelledGenerator):
+    """A generator with one regular worker and two fallback workers, all of which run durable tasks."""
+
+    def open(self, sessions: Sequence[bytes]) -> None:
+        marks = {session: [FALLBACK_MARK] for session in FALLBACKS}
+        self.apply(*[c.SessionOpen(id, "w", [*TYPES, *Feature, *marks.get(id, ())], QUEUES) for id in sessions])
+
+
+def test_handovers_match_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"{CommandGenerator.__module__}.SESSIONS", [SESSIONS[0], *FALLBACKS])
+    seen: Counter[int] = Counter()
+    for seed in range(40 if LONG else 2):
+        print("seed", seed)
+        nodes = Nodes()
+        commands = FallbackGenerator(seed, nodes, is_durable=True)
+        for _ in range(250):
+            commands.entry()
+            seen.update(task.handovers for task in nodes.model.tasks.values())
+        nodes.check()
+        commands.drain()
+        nodes.check()
+    assert seen[1]
+    assert seen[2]
