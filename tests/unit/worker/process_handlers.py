@@ -73,6 +73,12 @@ def pays_in_parts(payload: bytes, ctx: Context) -> bytes:
     return b"%d" % sum(pay(part) for part in range(int(payload)))
 
 
+@HANDLERS.handler("dies-after-paying", executor="process")
+def dies_after_paying(payload: bytes, ctx: Context) -> bytes:
+    pays_in_parts(payload, ctx)
+    os._exit(1)
+
+
 @HANDLERS.handler("takes", executor="process")
 def takes(payload: bytes, ctx: Context) -> bytes:
     """Save a checkpoint, and return the end of the dependencies' results."""

@@ -159,8 +159,10 @@ async def test_steps_are_stored_and_replayed() -> None:
         assert [decode(row).name for _time, row in rows if decode(row).kind is Kind.RESULT] == ["pay"]
 
 
-@pytest.mark.parametrize("joins", [(True,), (False,), (True, False, False)])
-async def test_each_step_record_is_stored_once_whether_or_not_it_joins_a_request(joins) -> None:
+@pytest.mark.parametrize(
+    ("joins", "dies"), [((True,), False), ((False,), False), ((True, False, False), False), ((True,), True)]
+)
+async def test_each_step_record_is_stored_once_whether_or_not_it_joins_a_request(joins, dies) -> None:
     stored = []
     decisions = itertools.cycle(joins)
 
@@ -185,11 +187,12 @@ async def test_each_step_record_is_stored_once_whether_or_not_it_joins_a_request
             return None
 
     async with a_rig() as rig:
-        attempt = create_attempt(HANDLERS, "pays-in-parts", b"6")
+        attempt = create_attempt(HANDLERS, "dies-after-paying" if dies else "pays-in-parts", b"6")
         attempt.context.channel = Joining()
         rig.processes.start(attempt)
         await rig.until_ended(1)
-        assert rig.ends.outcome_of(1)[1][1] == b"15"
+        kind, body = rig.ends.outcome_of(1)
+        assert kind == CRASHED if dies else body[1] == b"15"
     assert [decode(row[0]).kind is Kind.RESULT for row in stored][-12:] == [False, True] * 6
 
 
