@@ -113,8 +113,8 @@ class Scenario:
     def _create_actors(self) -> list[Actor]:
         """Create the simulated clients and workers for the features that the seed selects.
 
-        One seed in two runs durable tasks that receive signals, and the others use named limits. Half of the former
-        have fallback workers. Even seeds use stored
+        One seed in two runs durable tasks that receive signals, and the others use named limits. One seed in eight
+        has fallback workers. Even seeds use stored
         values. Odd seeds use batches and completion hooks.
         """
         seed, workload = self.seed, self.workload
@@ -147,7 +147,7 @@ class Scenario:
                 *[SignalSender(workload, f"s{number}") for number in range(2)],
                 *[AccountWorker(workload, f"d{number}") for number in range(2)],
                 AccountOperator(workload, "o2"),
-                *[FallbackAccountWorker(workload, f"f{number}") for number in range(2 if seed % 8 > 4 else 0)],
+                *[FallbackAccountWorker(workload, f"f{number}") for number in range(2 if seed % 8 == 6 else 0)],
             ]
         else:
             actors += [
