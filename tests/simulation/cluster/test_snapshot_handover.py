@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.cluster.test_power_loss_snapshot import check, installed, with_one_behind
+from tests.simulation.cluster.lagging_member import check, installed, with_one_behind
 from tests.simulation.cluster.three_brokers import STEP_MS, Brokers
 from tq.broker.cluster.clock_skew import POLL_INTERVAL_MS
 from tq.broker.replica.snapshot_create import OfferedSnapshot

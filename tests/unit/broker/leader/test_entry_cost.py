@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.leader.test_proposer import Rig
+from tests.unit.broker.leader.proposer_rig import Rig
 from tq import limits
 from tq.broker.leader.entry_cost import APPLY_TARGET_S, OPERATIONS_MIN
 from tq.errors import BrokerUnavailable, NotLeader
