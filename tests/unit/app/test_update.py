@@ -324,9 +324,7 @@ def test_durable_function_may_cancel_by_id_but_not_update(broker):
 EDITED = b'{"name": "edited"}'
 
 
-@pytest.mark.parametrize(
-    "options", [{}, {"delay": HOUR}, {"order_key": "k"}, {"unique": "k"}, {"idempotency_key": "k"}], ids=str
-)
+@pytest.mark.parametrize("options", [{}, {"delay": HOUR}, {"fair_key": "k"}, {"idempotency_key": "k"}], ids=str)
 def test_task_runs_once_with_its_new_payload(broker, options):
     handle = note.options(**options).submit("first")
     due_at = app.client.get(handle.id).due_at
@@ -337,6 +335,19 @@ def test_task_runs_once_with_its_new_payload(broker, options):
     broker.worker(app)
     broker.run_until_done()
     assert runs == ["edited"]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"unique": "k"}, {"order_key": "k"}, {"concurrency_key": "k"}, {"unique": tq.Debounce("k", 5)}],
+    ids=str,
+)
+def test_task_with_a_key_keeps_its_payload(broker, options):
+    handle = note.options(**options).submit("first")
+    with pytest.raises(InvalidState):
+        app.client.update(handle.id, payload=EDITED)
+    broker.run(app)
+    assert handle.result() == "first"
 
 
 def test_new_payload_keeps_the_place_in_the_queue(broker):

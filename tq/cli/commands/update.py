@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -13,7 +13,11 @@ from tq.cli.numbers import parse_priority
 from tq.cli.options import filters
 from tq.cli.options.payload import read_payload
 from tq.cli.output import render
-from tq.model.enums import NO_PARTS
+from tq.model.enums import PART_PAYLOAD
+from tq.model.task_spec import JSON
+
+if TYPE_CHECKING:
+    from tq.client.models import TaskInfo
 
 
 def register(app: typer.Typer) -> None:
@@ -47,7 +51,7 @@ def update(
 ) -> None:
     """Change a queued task's due time, priority or payload.
 
-    The task must be scheduled or pending. Its expiry, deadline, keys and limits do not change.
+    The task must be scheduled or pending. Its expiry and deadline do not change.
 
     Example: tq update 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 --delay 0
 
@@ -59,6 +63,8 @@ def update(
         raise typer.BadParameter("there is nothing to update. Pass --delay, --not-before, --priority or --payload")
     if delay is not None and not_before is not None:
         raise typer.BadParameter("--delay and --not-before cannot be combined")
+    if unique and payload is not None:
+        raise typer.BadParameter("a task with a unique key cannot be edited. Cancel it and submit a new task instead")
     now = get_env(context).now()
     delay_s, start = times.parse_duration("--delay", delay), times.parse_future_time("--not-before", not_before, now)
     new_priority = parse_priority(priority)
@@ -69,9 +75,8 @@ def update(
             except typer.BadParameter as error:
                 raise typer.BadParameter(f"{error.message}. For a unique key, add --unique") from None
         target, new_payload = Unique(task) if unique else task, None
-        if payload is not None:  # The task's type and content type determine which payloads are valid.
-            info = client.get(client._find_holder(task) if unique else task, parts=NO_PARTS)
-            target, new_payload = info.id, read_payload(payload, info.type, info.content_type)
+        if payload is not None:
+            new_payload = _read_replacement(payload, client.get(task, parts=PART_PAYLOAD))
         state = client.update(target, delay=delay_s, not_before=start, priority=new_priority, payload=new_payload)
     if start is not None and start < now:
         print_message("--not-before is in the past, so the task can start immediately")
@@ -79,3 +84,20 @@ def update(
         render.print_styled(get_env(context), f"the task is now {state}")
     else:
         render.print_document({"unique" if unique else "id": task, "state": state}, common.output)
+
+
+def _read_replacement(text: str, task: TaskInfo) -> bytes:
+    """Read a task's new payload, and reject one that its worker could not decode."""
+    from tq.client.specs import CONTENT_TYPE_DEFAULT
+
+    if not text:
+        raise typer.BadParameter("--payload is empty. For a task without arguments, pass '{}'")
+    if task.celery is not None:
+        raise typer.BadParameter("the payload is a Celery message. Change the arguments on the task's page in `tq web`")
+    media_type = (task.content_type or CONTENT_TYPE_DEFAULT).partition(";")[0]
+    if media_type not in (JSON, CONTENT_TYPE_DEFAULT) and not media_type.startswith("text/"):
+        raise typer.BadParameter(
+            f"the payload is encoded as {task.content_type}, which this command cannot write. Cancel the task and "
+            "submit a new one instead"
+        )
+    return read_payload(text, task.type, task.content_type)

@@ -45,10 +45,17 @@ def test_cli(shop):
 
 
 def test_cli_replaces_a_payload_only_with_valid_arguments(shop):
-    id = shop.admin.submit("m.f", b"{}", content_type="application/json", unique="payload").id
-    for payload, code, stored in ("{n: 1}", 2, b"{}"), ("[1]", 2, b"{}"), ('{"n": 1}', 0, b'{"n": 1}'):
-        assert run(shop, "--unique", "payload", "--payload", payload).returncode == code
+    id = shop.admin.submit("m.f", b"{}", content_type="application/json").id
+    for payload, code, stored in ("{n: 1}", 2, b"{}"), ("[1]", 2, b"{}"), ("", 2, b"{}"), ('{"n": 1}', 0, b'{"n": 1}'):
+        assert run(shop, id, "--payload", payload).returncode == code
         assert shop.admin.get(id).payload == stored
+
+
+@pytest.mark.parametrize(("content_type", "unique", "code"), [("application/json+aesgcm", None, 2), (None, "kept", 1)])
+def test_cli_keeps_an_encoded_payload_and_one_that_has_a_key(shop, content_type, unique, code):
+    id = shop.admin.submit("m.f", b"{}", content_type=content_type or "application/json", unique=unique).id
+    assert run(shop, id, "--payload", '{"n": 1}').returncode == code
+    assert shop.admin.get(id).payload == b"{}"
 
 
 def test_cli_cancels_by_key_only_in_the_queues_of_an_app_key(shop):
