@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Self
 
+from tq import limits
 from tq.app.blocking_waits import find_slot_holder, refuse_wait
 from tq.app.durable.await_tasks import current_durable_context
 from tq.app.durable.context import to_timeout_ms
@@ -23,9 +24,10 @@ from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest
 from tq.app.effects import Effects, arun_effects, client_call, run_effects
 from tq.app.handle import TaskHandle
+from tq.app.read_ahead import ReadAhead
 from tq.client.clock import SteadyClock
 from tq.client.ids import to_bytes, to_text
-from tq.client.operations.watches import Watch
+from tq.client.operations.watches import FinishedTask, Watch
 from tq.client.sync_client import Client
 from tq.errors import (
     InvalidRequest,
@@ -42,6 +44,8 @@ from tq.worker.durable.suspension import ActiveWait
 
 DURABLE_POLL_S: Final = 0.25  # How often a durable task checks whether it should be suspended.
 LATE_REPLY_S: Final = 1.0  # How long after the timeout the broker may still report finished tasks.
+KEPT_BYTES_MAX: Final = 8 * limits.MIB
+VIEW_BYTES: Final = 2_000  # Roughly the memory of a fetched task without its result.
 
 
 class Completed[T]:
@@ -61,6 +65,8 @@ class Completed[T]:
         self._ready = deque(handle for handle in unique_handles if handle.error is not None)
         self._unfinished = {to_bytes("id", handle.id): handle for handle in unique_handles if handle.error is None}
         self._watch: Watch | None = None
+        self._kept: deque[tuple[ReadAhead, int]] = deque()
+        self._kept_bytes = 0
         self._timeout = timeout
         self._deadline_ms: int | None = None  # Set when the wait begins. A durable task's is on the cluster's clock.
         self._has_recorded_children = False  # Whether the tasks have been listed for the caller's cleanup.
@@ -133,11 +139,23 @@ class Completed[T]:
         # An interrupted call can still change its watch, so the next call gets a new one.
         watch, self._watch = self._watch or Watch(self._unfinished, is_kept=True), None
         for task in (yield from client_call(self._app, Client._wait_any, watch, wait_s, timeout)):
-            handle = self._unfinished.pop(task.id)
-            handle._read_ahead.keep(task)
-            self._ready.append(handle)
-            del self._awaited[task.id]
+            # Another coroutine that shares this iterator may have received the task.
+            if (handle := self._unfinished.pop(task.id, None)) is not None:
+                self._keep_result(handle._read_ahead, task)
+                self._ready.append(handle)
+                del self._awaited[task.id]
         self._watch = watch
+
+    def _keep_result(self, holder: ReadAhead, task: FinishedTask) -> None:
+        """Save a handle's request for its result. Old results are dropped, because the caller may never read any."""
+        holder.keep(task)
+        size = VIEW_BYTES + len((task.view and task.view.get("result")) or b"")
+        self._kept.append((holder, size))
+        self._kept_bytes += size
+        while self._kept_bytes > KEPT_BYTES_MAX:
+            oldest, size = self._kept.popleft()
+            oldest.fetched, oldest.is_offered = None, False
+            self._kept_bytes -= size
 
     def _now_ms(self) -> int:
         """Return the monotonic time. A ``tq.testing`` client supplies its own virtual clock."""

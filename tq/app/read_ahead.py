@@ -36,7 +36,7 @@ _LAST: Final[ContextVar[weakref.ref[ReadAhead] | None]] = ContextVar("tq_last_ha
 class ReadAhead:
     """One handle's link, window and fetched result. Threads may race on it, which costs at most a request."""
 
-    __slots__ = ("__weakref__", "app", "fetched", "id", "is_read", "next", "window")
+    __slots__ = ("__weakref__", "app", "fetched", "id", "is_offered", "is_read", "next", "window")
 
     def __init__(self, app: AppInterface, id: bytes) -> None:
         self.app = app
@@ -44,6 +44,7 @@ class ReadAhead:
         self.next: weakref.ref[ReadAhead] | None = None
         self.window = 0
         self.fetched: FinishedTask | None = None
+        self.is_offered = False  # Whether a reply has included the task, even if its outcome was not kept.
         self.is_read = False
 
     def link(self) -> None:
@@ -54,6 +55,7 @@ class ReadAhead:
         _LAST.set(link)
 
     def keep(self, task: FinishedTask) -> None:
+        self.is_offered = True
         if task.view is not None and task.view["state"] == "completed":
             self.fetched = task
 
@@ -68,6 +70,9 @@ class ReadAhead:
     def fetch(self, seconds_left: float | None = None) -> Effects[None]:
         """Fetch the results in this handle's window, after its own task has finished."""
         window, self.window = self.window, 0
+        if self.is_offered:  # The same reply has covered the next handles.
+            self._pass_window(window)
+            return
         timeout = TIMEOUT_S if seconds_left is None else min(seconds_left, TIMEOUT_S)
         app, finished = self.app, []
         successors = self._list_successors(window) if timeout > 0 else {}
@@ -84,7 +89,7 @@ class ReadAhead:
             if (following := each.successor) is None:
                 break
             each = following
-            if not each.is_read and each.fetched is None:
+            if not each.is_read and not each.is_offered:
                 successors[each.id] = each
         return successors
 

@@ -9,6 +9,7 @@ import pytest
 
 from tq import App, Retry, TaskFailed, WaitTimeout, as_completed, limits
 from tq.broker.handlers.watches import PARKED_MS, WatchHandlers
+from tq.client.operations.watches import WatchOperations
 from tq.errors import BrokerUnavailable, Unsupported
 from tq.protocol import messages as m
 from tq.testing import cluster, memory_broker
@@ -91,6 +92,38 @@ def test_failure_is_not_read_ahead_because_a_retry_can_change_it(broker):
     FAILING.clear()
     broker.client.retry(handles[4].id)
     assert numbers(handles[4:]) == [4, 5]
+
+
+def test_failures_are_requested_at_most_twice(broker, reads):
+    FAILING.update(range(100))
+    handles = submit(100)
+    broker.client.wait(handles[-1].id)
+    for handle in handles:
+        with pytest.raises(TaskFailed):
+            handle.result()
+    assert reads["ids"] <= 201
+    assert reads["requests"] <= 110
+
+
+def test_as_completed_keeps_a_bounded_amount_of_unread_results(broker):
+    handles = submit(100, 200_000)
+    assert len([*as_completed(handles)]) == 100
+    assert 0 < sum(handle._read_ahead.fetched is not None for handle in handles) < 50
+    assert numbers(handles) == [*range(100)]
+
+
+def test_as_completed_times_out_if_an_outage_interrupts_the_finished_tasks(broker, monkeypatch):
+    def fail(*arguments):
+        raise BrokerUnavailable("no response")
+        yield
+
+    handles = submit(6, limits.WATCH_REPLY_BYTES_MAX // 3)
+    broker.client.wait(handles[-1].id)
+    completed = as_completed(handles, timeout=2)
+    next(completed)
+    monkeypatch.setattr(WatchOperations, "_poll_watch", fail)
+    with pytest.raises(WaitTimeout):
+        list(completed)
 
 
 def test_polling_and_a_lone_result_take_one_request_each(broker, reads):
