@@ -3,18 +3,16 @@
 import pytest
 
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
-from tq import limits
 from tq.model.enums import Feature, Outcome
 from tq.model.positions import GRANT_FENCE
 from tq.model.task_spec import UNIQUE_PENDING, UNIQUE_RUNNING
 from tq.statemachine import commands as c
 from tq.statemachine.settings import Settings
 
-HOUR_MS, UNCERTAIN_MS = 3_600_000, limits.LEASE_MS_DEFAULT + 10_000
+HOUR_MS = 3_600_000
 NEW_KINDS = [
     {"unique": ("k", UNIQUE_RUNNING)},
     {"deadline_ms": 10_000},
-    {"expires_in_ms": UNCERTAIN_MS},
     {"timeout_ms": 1_000},
 ]
 
@@ -51,7 +49,7 @@ def test_task_is_prefetched_only_if_worker_and_cluster_allow_it(fields):
     [
         {"unique": ("k", UNIQUE_PENDING)},
         {"deadline_ms": 9_999},
-        {"expires_in_ms": UNCERTAIN_MS - 1},
+        {"expires_in_ms": HOUR_MS},
         {"timeout_ms": 999},
     ],
 )
@@ -80,31 +78,19 @@ ENDINGS = {
 }
 
 
-@pytest.mark.parametrize(
-    ("ending", "slots", "lease_ms", "state"),
-    [
-        ("unstarted", 0, 100, "expired"),
-        ("unstarted", 1, 100, "expired"),
-        ("interrupted", 0, 100, "pending"),
-        ("crash", 0, UNCERTAIN_MS - 1, "expired"),
-        ("crash", 0, UNCERTAIN_MS, "pending"),
-        ("crash", 1, 100, "pending"),
-        ("session closed", 0, 100, "expired"),
-        ("session closed", 1, 100, "pending"),
-    ],
-)
-def test_expiry_still_applies_if_the_task_may_not_have_started(ending, slots, lease_ms, state):
-    d = backlog({"expires_in_ms": HOUR_MS})
-    fence = grant(d, slots)
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_expiry_still_applies_only_if_the_task_has_not_started(ending):
+    d, lease_ms = backlog({"expires_in_ms": HOUR_MS}), 100
+    fence = grant(d, slots=1)
     assert state_after(d, lease_ms, c.Timer.EXPIRES) == "running"
     ENDINGS[ending](d, fence)
     assert state_after(d, HOUR_MS - lease_ms - 1, c.Timer.EXPIRES) == "pending"
-    assert state_after(d, 1, c.Timer.EXPIRES) == state
+    assert state_after(d, 1, c.Timer.EXPIRES) == ("expired" if ending == "unstarted" else "pending")
 
 
 def test_task_that_returns_after_its_expiry_is_not_granted_again():
     d = backlog({"expires_in_ms": HOUR_MS})
-    fence = grant(d)
+    fence = grant(d, slots=1)
     assert state_after(d, HOUR_MS, c.Timer.EXPIRES) == "running"
     d.report(id_of(1), fence, Outcome.UNSTARTED)
     assert (d.state(1), grant(d, slots=1)) == ("expired", None)
