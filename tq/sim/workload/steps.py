@@ -160,6 +160,9 @@ class StepGenerator:
             if isinstance(item, int):
                 step.is_acknowledged = True
                 self._on_stored(step.fence)
+                # A heartbeat causes a hold too rarely, so some attempts ask for one as if they had been interrupted.
+                if step.undo is not None and step.number % 3 == 0 and self._worker.client is not None:
+                    self._worker.request(lambda _reply: None, m.HoldUndos, session, [[id, True]])
             else:
                 self._latest_steps.pop(step.fence, None)  # Store no more steps for this attempt.
 
