@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tq.cli.console import print_message
 from tq.model.declared_options import DEFAULT_QUEUE
 from tq.model.enums import join_names
+from tq.util.shell_quote import command
 
 if TYPE_CHECKING:
     from tq.client.models import WorkerInfo
@@ -69,8 +70,8 @@ def print_advice(module: str, fallbacks: Sequence[WorkerInfo], *, has_failed: bo
     """Print whether to start, keep or stop a fallback worker. ``is_complete`` means that every task was checked."""
     if not fallbacks:
         if has_failed:
-            command = f"tq worker {module} --fallback"
-            print_message(f"to let these tasks finish, keep one worker of the outgoing release with `{command}`")
+            start = command("tq worker {} --fallback", module)
+            print_message(f"to let these tasks finish, keep one worker of the outgoing release with `{start}`")
         return
     subject = f"the fallback worker{'s' if len(fallbacks) > 1 else ''} {join_names([one.name for one in fallbacks])}"
     if has_failed:

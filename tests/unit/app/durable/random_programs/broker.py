@@ -168,7 +168,8 @@ class AsyncDirectClient:
         self._operations = Operations(core, clock, SeededRandom(random.getrandbits(32)), REQUEST_TIMEOUT_MS)
 
     def __getattr__(self, method: str) -> Any:
-        return partial(self._call, getattr(self._operations, method.removeprefix("_")))
+        operations = self._operations
+        return partial(self._call, getattr(operations, method.removeprefix("_"), None) or getattr(operations, method))
 
     async def _call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run a client method. Each reply takes a random time to arrive, and a killed worker sends nothing."""
