@@ -185,10 +185,13 @@ def check(txn: ReadTxn, ids: set[bytes], tombstones: set[bytes]) -> None:
     assert {key[:16] for key, _ in read_table(txn, Table.HISTORY)} <= ids
     checkpointed_ids = {key[:16] for key, _ in read_table(txn, Table.HISTORY) if key == keys.checkpoint(key[:16])}
     ids_with_steps = {id for id, task in tasks.items() if step_log.count_records(txn, task)}
-    assert ids_with_steps == {
+    handed_over_ids = {
+        id for id, task in tasks.items() if task.state not in FINAL_STATES and step_log.read_header(txn, task).handovers
+    }
+    assert ids_with_steps | handed_over_ids == {
         key[:16] for key, _ in read_table(txn, Table.HISTORY) if key == keys.step_log_head(key[:16])
     }
-    assert checkpointed_ids | ids_with_steps == {
+    assert checkpointed_ids | ids_with_steps | handed_over_ids == {
         id for id, task in tasks.items() if task.flags & t.HAS_CHECKPOINT_OR_STEPS
     }
     assert not any(tasks[id].state in FINAL_STATES for id in checkpointed_ids), "a checkpoint outlived its task"

@@ -108,7 +108,7 @@ class Fairness:
             wait_max = self.model.settings(queue).get("wait_max_ms")
             heads: dict[object, Task] = {}
             for task in sorted([task for task in ready if task.spec.queue == queue], key=lambda task: task.position):
-                heads.setdefault((task.spec.type, task.features, task.spec.priority), task)
+                heads.setdefault((task.lane, task.spec.priority), task)
             oldest = min(heads.values(), key=lambda task: (task.ready_since, task.position), default=None)
             if wait_max is None or oldest is None or self.model.time - oldest.ready_since <= wait_max:
                 self.grants_while_overdue.pop(queue, None)

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from tq.model.enums import FALLBACK_MARK
+from tq.model.enums import FALLBACK_MARK, Outcome
 
 if TYPE_CHECKING:
     from tests.simulation.statemachine.model import Model, Session, Task
 
 ROUTES, HANDOVERS_MAX = 3, 8
+ARGUMENT_ERROR = "tq.app.definition.BadArguments"
 
 
 class Fallbacks:
@@ -54,10 +55,26 @@ class Fallbacks:
         task.handovers, task.route = tried + 1, (ranks[0] + 1) % min(len(serving), ROUTES) + 1 if ranks else 0
         if have_all_tried:
             task.handovers = task.route = 0
-        task.attempt, task.crashes, task.is_durable = task.attempt - 1, 0, True
+        task.attempt, task.crashes, task.is_durable = task.attempt - 1, 0, bool(task.step_log)
         task.reason = "diverged"
         model.waits.wake(task)
         return True
+
+    def hand_over_unstarted(self, task: Task, outcome: Outcome, body: Any) -> bool:
+        """Hand over a running task without steps if this outcome rejects its arguments."""
+        is_failed = outcome is Outcome.FAIL and body[0][0] == ARGUMENT_ERROR
+        is_postponed = outcome is Outcome.SNOOZE and task.snooze_error == (task.fence, ARGUMENT_ERROR)
+        if not (is_failed or is_postponed) or task.step_log or task.cancelling or task.batch is not None:
+            return False
+        if self.hand_over(task):
+            return True
+        if any(map(self.is_fallback, self.model.sessions)):
+            task.handovers = task.route = 0
+        return False
+
+    def on_finished(self, task: Task) -> None:
+        if not task.step_log:
+            task.handovers = task.route = 0
 
     def hand_over_paused(self) -> None:
         self.timers.remove(min(self.timers))

@@ -79,7 +79,7 @@ class KeyLimits:
         for task in self.model.tasks.values():
             if task.state is State.PENDING and self.can_start(task):
                 own = keys_of(task.spec)
-                lane = (own, task.spec.type, task.features, task.spec.priority) if own else task.spec.id
+                lane = (own, task.lane, task.spec.priority) if own else task.spec.id
                 if lane not in first or task.position < first[lane].position:
                     first[lane] = task
         return {task.spec.id for task in first.values()}

@@ -356,6 +356,9 @@ class NamedLimits:
         if task is None:
             return 0
         delay = 0 if item.pause is None else self._pause_for(task, item.number, *item.pause)
+        if item.error:
+            self.attach(task)
+            task.snooze_error = (task.fence, item.error)
         if task.limits is not None and item.number in task.limits.charges:
             is_refunded = item.is_unused or item.pause is not None
             if not is_refunded and task.limits.charges[item.number].time is not None:
@@ -553,4 +556,4 @@ def waits_for_step(task: Task) -> bool:
 def lane_of(task: Task) -> object:
     """Return what is equal among the tasks that never wait for each other's head starts."""
     names = frozenset((name, key is None) for name, key, _cost in needs_of(task))
-    return task.spec.queue, task.spec.type, task.features, names
+    return task.spec.queue, task.lane, names

@@ -92,8 +92,6 @@ def _check_numbers(txn: ReadTxn, model: Model) -> None:
         assert sum(row["pending"].values()) == sum(task.state is State.PENDING for task in queue_tasks)
         heads: dict[object, Any] = {}  # The first queued task of each type and priority
         for task in sorted([task for task in queue_tasks if task.spec.id in shown], key=lambda task: task.position):
-            heads.setdefault(
-                (task.spec.type, task.features, bool(task.handovers), task.route, task.spec.priority), task
-            )
+            heads.setdefault((task.lane, task.spec.priority), task)
         ready = [task.ready_since for task in heads.values()]
         assert row["name"] in model.choices.queues or row["oldest_ready_ms"] == min(ready, default=None)

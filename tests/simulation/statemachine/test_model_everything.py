@@ -8,19 +8,23 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Sequence
+from typing import Any
 
 import pytest
 
 from tests.simulation.statemachine.cleanup_generator import CleanupGenerator
 from tests.simulation.statemachine.generator import QUEUES, SESSIONS, TYPES, CommandGenerator
 from tests.simulation.statemachine.harness import Harness
+from tests.simulation.statemachine.model_fallbacks import ARGUMENT_ERROR
 from tests.simulation.statemachine.model_formats import FORMAT_BY_COMMAND, UNMODELLED, needed_format
 from tq import limits
 from tq.errors import InvalidRequest
 from tq.model.enums import FALLBACK_MARK, Feature, Outcome
+from tq.model.named_limits import TASK_CHARGE, Settlement
 from tq.statemachine import commands as c
 from tq.statemachine.decode import decode, to_array
 from tq.statemachine.results import ApplyResult
+from tq.statemachine.tasks.task import Task
 from tq.store.txn import ReadTxn
 
 LONG = bool(os.environ.get("TQ_LONG"))
@@ -118,19 +122,32 @@ class FallbackGenerator(ModelledGenerator):
         marks = {session: [FALLBACK_MARK] for session in FALLBACKS}
         self.apply(*[c.SessionOpen(id, "w", [*TYPES, *Feature, *marks.get(id, ())], QUEUES) for id in sessions])
 
+    def declare_manifest(self) -> c.Command:
+        """Declare nothing, because the model assumes that no deploy withdraws a type."""
+        return self.report()
+
+    def outcome(self, task: Task) -> tuple[int, Any]:
+        """Often reject the task's arguments, in either of the ways that a worker has."""
+        if not self.one_in(4):
+            return super().outcome(task)
+        if self.one_in(2):
+            return int(Outcome.FAIL), [[ARGUMENT_ERROR, "m", "t"], True, None]
+        settlement = Settlement(task.id, task.fence, TASK_CHARGE, [], False, None, ARGUMENT_ERROR)
+        self.apply(c.LimitsSettle([settlement.to_wire()]))
+        return int(Outcome.SNOOZE), 1_000
+
 
 def test_handovers_match_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(f"{CommandGenerator.__module__}.SESSIONS", [SESSIONS[0], *FALLBACKS])
-    seen: Counter[int] = Counter()
+    seen: Counter[tuple[int, bool]] = Counter()
     for seed in range(40 if LONG else 2):
         print("seed", seed)
         nodes = Nodes()
         commands = FallbackGenerator(seed, nodes, is_durable=True)
         for _ in range(250):
             commands.entry()
-            seen.update(task.handovers for task in nodes.model.tasks.values())
+            seen.update((task.handovers, bool(task.step_log)) for task in nodes.model.tasks.values())
         nodes.check()
         commands.drain()
         nodes.check()
-    assert seen[1]
-    assert seen[2]
+    assert seen.keys() >= {(1, False), (2, False), (1, True), (2, True)}

@@ -26,7 +26,7 @@ class DeclarationHandlers:
 
     @handles(m.Declarations)
     def check(self, requester: Requester, message: m.Declarations) -> None:
-        """Reply with the notes and the former task types that the caller may see."""
+        """Reply with the notes and the former task types and queues that the caller may see."""
         replica, rid = self._replica, message.rid
         chunks = self._check(requester, message)
         replica.when_applied(
@@ -46,5 +46,9 @@ class DeclarationHandlers:
                     break
             if count % CHECKED_PER_CHUNK == 0:
                 yield
-        former = replica.machine.manifests.former_types(set(message.types), set(message.queues), scope)
-        requester.send(m.DeclarationsReply(message.rid, replica.applied_index, notes, former[: limits.NAMES_MAX]))
+        manifests, types, queues = replica.machine.manifests, set(message.types), set(message.queues)
+        former_types = manifests.former_types(types, queues, scope)[: limits.NAMES_MAX]
+        former_queues = (
+            manifests.former_queues(types, queues, scope)[: limits.NAMES_MAX] if message.reports_queues else None
+        )
+        requester.send(m.DeclarationsReply(message.rid, replica.applied_index, notes, former_types, former_queues))

@@ -7,13 +7,15 @@ exception. A fallback worker claims only these tasks:
   their own lanes, from which regular workers claim only while no fallback worker has the type and the queue. No task
   is therefore moved when a worker connects or leaves.
 - Those of the types that the current code has *withdrawn*. No regular session has such a type, and the manifests show
-  that a deploy has removed it. An outage of the regular workers therefore withdraws nothing.
+  that a deploy has removed it. An outage of the regular workers therefore withdraws nothing. A type also counts as
+  withdrawn if a deploy has moved it out of all the fallback worker's queues.
 
 Two fallback workers can run different releases. A task that one of them cannot replay therefore gets a *route*, which
 leads to the next one in the order of the session IDs. Beyond ``ROUTES`` workers, several share a route.
 
 A deploy that keeps no type at all looks like an outage of an app that shares its queue with another app. A fallback
-worker then takes only the tasks that already have steps, so it starts no task that the current code might run.
+worker then takes only the tasks that continue earlier work: those with steps, and those with inputs, which include all
+compensations. It therefore starts no new work that the current code might run.
 
 A fallback session has no manifest, schedules, hooks or batch rules, and only offers its limits
 (``limits/limit_changes.py``). It therefore neither changes nor retires a declaration.
@@ -27,7 +29,15 @@ from typing import Final
 
 import attrs
 
-from tq.statemachine.attempts.feature_queues import HANDED_OVER, NEEDS_LIMITS, NEEDS_STEPS, ROUTES, route_of, type_of
+from tq.statemachine.attempts.feature_queues import (
+    HANDED_OVER,
+    NEEDS_INPUTS,
+    NEEDS_LIMITS,
+    NEEDS_STEPS,
+    ROUTES,
+    route_of,
+    type_of,
+)
 from tq.statemachine.attempts.ready_index import ReadyIndex
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.limits.gated_lanes import LaneIndex
@@ -43,7 +53,7 @@ class FallbackWorker:
     """The task types and queues of a fallback session.
 
     Attributes:
-        withdrawn: The types that the current code lacks.
+        withdrawn: The types that the current code lacks, or has moved out of these queues.
         maybe_withdrawn: The types that only a deploy that kept no type can have removed.
     """
 
@@ -75,7 +85,7 @@ class FallbackIndex:
         fallbacks = [session for session in sessions.values() if session.is_fallback]
         regular = [session for session in sessions.values() if not session.is_fallback] if fallbacks else []
         current_types = set[str]().union(*[session.types for session in regular])
-        workers = {session.id: _describe(session, current_types, manifests) for session in fallbacks}
+        workers = {session.id: _describe(session, regular, current_types, manifests) for session in fallbacks}
         if workers != self.workers:
             self.workers = workers
 
@@ -102,7 +112,7 @@ class FallbackIndex:
             return session in serving[(route - 1) % (len(serving) or 1) :: ROUTES]
         if lane & HANDED_OVER or type_ in worker.withdrawn:
             return True
-        return bool(lane & NEEDS_STEPS) and type_ in worker.maybe_withdrawn
+        return bool(lane & (NEEDS_STEPS | NEEDS_INPUTS)) and type_ in worker.maybe_withdrawn
 
     def is_reserved(self, queue: str, type_: str, lane: int) -> bool:
         """Return whether a lane's tasks go to a fallback worker."""
@@ -130,7 +140,9 @@ class FallbackIndex:
         return selected
 
 
-def _describe(session: Session, current_types: set[str], manifests: ManifestIndex) -> FallbackWorker:
+def _describe(
+    session: Session, regular: list[Session], current_types: set[str], manifests: ManifestIndex
+) -> FallbackWorker:
     types = frozenset(session.types) - session.features
     versions = [version for version in manifests.versions.values() if not types.isdisjoint(version.declared)]
     # A version that a deploy has replaced keeps only the types that its successor lacks.
@@ -145,4 +157,15 @@ def _describe(session: Session, current_types: set[str], manifests: ManifestInde
         for type_, task in version.declared.items()
         if task.queue in served_queues
     }
-    return FallbackWorker(types, frozenset(session.queues), withdrawn, frozenset(maybe_withdrawn))
+    queues = frozenset(session.queues)
+    # A claim uses one set of lanes for all its queues, so a type that remains in one of them has not moved.
+    served_here = set[str]().union(*[other.types for other in regular if not queues.isdisjoint(other.queues)])
+    moved = {type_ for type_ in types - served_here if _has_left(type_, queues, manifests)}
+    return FallbackWorker(types, queues, withdrawn | moved, frozenset(maybe_withdrawn))
+
+
+def _has_left(type_: str, queues: frozenset[str], manifests: ManifestIndex) -> bool:
+    """Return whether an earlier version with this type declares all these queues, and the newest one declares none."""
+    versions = manifests.by_type.get(type_, [])
+    was_here = any(queues <= version.declared_queues for version in versions[1:])
+    return was_here and queues.isdisjoint(versions[0].declared_queues)

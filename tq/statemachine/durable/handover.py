@@ -6,12 +6,19 @@ extends its history, or it continues as new.
 
 A rollback can make the current code fit such a task again. If no fallback worker can replay a history that the regular
 workers have not tried, the task therefore returns to them before it pauses.
+
+A task without steps has nothing to replay, so it is handed over if a worker rejects its arguments. If every release
+rejects them, the task is postponed and eventually dies, as it would without a fallback worker.
 """
 
 from __future__ import annotations
 
+from typing import Any
+
 from tq import limits
 from tq.model.enums import Outcome, Reason
+from tq.model.explain_facts import is_argument_error
+from tq.model.reports import FailureBody
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import Timer
@@ -23,7 +30,7 @@ from tq.store import keys
 from tq.store.tables import Table
 
 
-def hand_over(ctx: ApplyContext, task: Task) -> bool:
+def hand_over(ctx: ApplyContext, task: Task, outcome: Outcome = Outcome.PAUSE) -> bool:
     """Make a running task pending for another release, without counting its attempt. Return False if none is left."""
     header = step_log.read_header(ctx.txn, task)
     route = ctx.fallbacks.choose_route(task.session, *_names_of(ctx, task), header.handovers)
@@ -36,12 +43,31 @@ def hand_over(ctx: ApplyContext, task: Task) -> bool:
         return False
     # Repeated handovers would push the real attempts out of the attempt history.
     if not header.handovers and pause_record.read(ctx.txn, task.id) is None:
-        history.record(ctx, task, history.PAUSED, Outcome.PAUSE, None)
+        history.record(ctx, task, history.PAUSED, outcome, None)
     task.attempt -= 1
     task.crashes = 0  # This run ended without a crash.
     to_suspended(ctx, task, None, Reason.DIVERGED)
     resume(ctx, task)
     return True
+
+
+def hand_over_unstarted(ctx: ApplyContext, task: Task, outcome: Outcome, body: Any) -> bool:
+    """Hand over a running task without steps if this outcome rejects its arguments. Return whether that happened."""
+    named = task.named
+    if outcome is Outcome.FAIL:
+        error = FailureBody.decode(body).error.type
+    elif outcome is Outcome.SNOOZE and named is not None:
+        error = named.snooze_error_in(task.fence)
+    else:
+        return False
+    # The items of a batch share one lane and one charge.
+    is_batched = named is not None and named.batch_size
+    if not is_argument_error(error) or task.is_cancelling or is_batched or step_log.count_records(ctx.txn, task):
+        return False
+    if hand_over(ctx, task, outcome):
+        return True
+    step_log.set_handovers(ctx.txn, task, 0)  # The next try begins with the current code again.
+    return False
 
 
 def on_fallback_connected(ctx: ApplyContext) -> None:

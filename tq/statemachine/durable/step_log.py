@@ -25,7 +25,8 @@ A record can carry an *undo*, which is the spec of the task that compensates the
 | rejected undo  | CBOR ``[id, type, message]``, replacing the undo    |
 
 Only tasks with the HAS_CHECKPOINT_OR_STEPS flag can have a header. A task with records is queued in a separate lane,
-because only workers that support steps can run it (``attempts/feature_queues.py``).
+because only workers that support steps can run it (``attempts/feature_queues.py``). An unfinished task that was handed
+over (``handover.py``) has a header even if it has no records.
 """
 
 from __future__ import annotations
@@ -362,12 +363,19 @@ def write_header(txn: Txn, id: bytes, header: Header) -> None:
 
 
 def set_handovers(txn: Txn, task: t.Task, handovers: int, route: int = 0, *, may_return: bool = False) -> None:
-    """Choose the workers of a task that has diverged, and restrict it to those with ``Feature.DURABLE``.
+    """Choose the workers of a task that its code does not fit. The caller saves the task.
 
-    Both determine the task's lane, so the task must not be pending. It must already have step records.
+    A task with records is also restricted to workers with ``Feature.DURABLE``. Both determine the task's lane, so the
+    task must not be pending.
     """
-    header = read_header(txn, task)._replace(is_durable=True, handovers=handovers, route=route, may_return=may_return)
-    write_header(txn, task.id, header)
+    header = read_header(txn, task)._replace(handovers=handovers, route=route, may_return=may_return)
+    if header.record_count or handovers:
+        task.flags |= t.HAS_CHECKPOINT_OR_STEPS
+        write_header(txn, task.id, header._replace(is_durable=header.record_count > 0))
+    else:
+        txn.delete(Table.HISTORY, keys.step_log_head(task.id))
+        if txn.get(Table.HISTORY, keys.checkpoint(task.id)) is None:
+            task.flags &= ~t.HAS_CHECKPOINT_OR_STEPS
 
 
 def read(txn: ReadTxn, id: bytes, cursor: bytes) -> tuple[list[Row] | None, bytes | None]:

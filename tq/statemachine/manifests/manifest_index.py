@@ -87,6 +87,11 @@ class ManifestIndex:
         }
         return sorted(found.difference(types))
 
+    def former_queues(self, types: Iterable[str], queues: Collection[str], scope: QueueScope) -> list[str]:
+        """Return the queues that only other versions of the app with these types and queues declare for those types."""
+        found = {version.tasks[type_].queue for type_ in types for version in self.by_type.get(type_, ())}
+        return sorted([queue for queue in found.difference(queues) if queue in scope])
+
     def fill(self, spec: Spec, raw: bytes, wait_ms: int = 0) -> bytes:
         """Return an encoded task with the published options that it omits, or ``raw`` itself. Raises ``TqError``."""
         version = self.find(spec.type, spec.queue) if spec.type in self.published and not spec.promise else None

@@ -117,7 +117,7 @@ def queue_and_lane(txn: ReadTxn, task: Task) -> tuple[int, int]:
     # `HAS_EXTENDED_OPTIONS`, so checking the flag first saves the lookup for most tasks.
     has_continued = task.flags & t.HAS_EXTENDED_OPTIONS and txn.get(Table.KEYS, keys.original_content(task.id))
     # `is_durable` means that the step history has records that only newer workers can replay.
-    if header.is_durable or has_continued:
+    if header.is_durable or header.handovers or has_continued:
         lane |= NEEDS_STEPS | NEEDS_DURABLE | header.lane_bits
     elif header.record_count:
         lane |= NEEDS_STEPS
