@@ -15,6 +15,7 @@ from tests.integration.upgrade.conftest import Old
 from tests.integration.upgrade.golden_logs import Log
 from tq.broker.leader.services import incremental
 from tq.sim.scenario import play
+from tq.sim.workload.account_worker import FallbackAccountWorker
 from tq.sim.workload.housekeeping import Housekeeper
 
 SEEDS = range(1, 201 if os.environ.get("TQ_LONG") == "1" else 4)
@@ -25,8 +26,9 @@ SEEDS = range(1, 201 if os.environ.get("TQ_LONG") == "1" else 4)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_release_applies_current_log_identically(seed: int, old: Old, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(incremental, "next_format_upgrade", lambda *_: None)  # As during the downgrade window.
-    for name in ("_generate_plan", "_generate_overrides"):  # These requests need the new format.
+    for name in ("_generate_plan", "_generate_edit", "_generate_overrides"):  # These requests need the new format.
         monkeypatch.setattr(Housekeeper, name, lambda *_: ())
+    monkeypatch.setattr(FallbackAccountWorker, "act", lambda _: None)  # So does a fallback session.
     cluster = play(seed).cluster
     broker = next(host.broker for host in cluster.hosts.values() if host.broker is not None)
     entries = [(index, entry.data) for index, entry in sorted(cluster.committed.entries.items()) if entry.data]

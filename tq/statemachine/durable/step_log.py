@@ -233,7 +233,8 @@ def _append_step(
         task.flags |= t.HAS_CHECKPOINT_OR_STEPS
         txn.put(Table.TASKS, id, task.pack())
     references.add(ctx, id, record)  # This retains the tasks that the record names, because a replay may read them.
-    if is_durable and ctx.state_format >= replay_only.CLEANUP_FORMAT:
+    is_old_format = ctx.state_format < replay_only.CLEANUP_FORMAT
+    if is_durable and not is_old_format:
         awaited_children.add(txn, id, number, record)
     return _APPLIED, grown if is_durable == grown.is_durable else grown._replace(is_durable=is_durable)
 
