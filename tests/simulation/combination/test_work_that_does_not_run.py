@@ -30,7 +30,7 @@ from tq.broker.leader.services.log_dropped_work import NEVER_DUE_EVENT
 from tq.cli.options import payload as payload_option
 from tq.client.notices import Notices
 from tq.model.enums import State
-from tq.statemachine.views.work_notes import scan_work_notes
+from tq.statemachine.views.notes import scan_work_notes
 from tq.testing import inline, memory_broker
 from tq.testing.in_memory import OUT_OF_REACH_MESSAGE
 

@@ -17,7 +17,7 @@ from tq.statemachine import apply
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.attempts import report, values
-from tq.statemachine.batches import gather, halving
+from tq.statemachine.batches import batch_claim, halving
 from tq.statemachine.hooks import hook_submit, trigger
 from tq.statemachine.limits import charges
 from tq.statemachine.limits.named_limit import NamedLimit
@@ -37,7 +37,7 @@ BATCH = "open w; batches w size=2; submit a | b | c; claim w"
 HOOKED = "open w; hooks w echo=cancelled; submit a; cancel a"
 CLAIMED = "open w; submit a; claim w"
 ALWAYS_OPEN = (NamedLimit, "opens_at_ms", property(lambda _limit: 0))
-_to_completed, _gather, _append_steps = report.to_completed, gather.gather, apply._HANDLERS[c.StepsAppend]
+_to_completed, _gather, _append_steps = report.to_completed, batch_claim.gather, apply._HANDLERS[c.StepsAppend]
 
 
 def set_in_record(number):
@@ -84,7 +84,7 @@ MUTATIONS = {
     "a batch is too large": (
         "batch",
         [BATCH],
-        (gather, "gather", lambda txn, key, rule: _gather(txn, key, rule._replace(size=3))),
+        (batch_claim, "gather", lambda txn, key, rule: _gather(txn, key, rule._replace(size=3))),
     ),
     "a shared failure kills its items": (
         "batch",

@@ -7,7 +7,7 @@ import trio
 
 from tests.unit.app.shop import Shop
 from tq import Fatal, InvalidState, Snooze, current, group, step
-from tq.statemachine.tasks.holds import Hold
+from tq.statemachine.tasks.update import Hold
 
 pytestmark = pytest.mark.roles(app="operator", reason="calls `retry`")
 

@@ -17,8 +17,8 @@ from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.tasks import bulk_jobs
 from tq.statemachine.views import queries
-from tq.statemachine.views.dry_run import dry_run
 from tq.statemachine.views.filters import Filter
+from tq.statemachine.views.job_views import dry_run
 from tq.statemachine.views.task_view import task_view
 from tq.store.memory import MemoryStore
 

@@ -18,7 +18,7 @@ from tq.statemachine.settings import Settings
 from tq.statemachine.table_scan import scan
 from tq.statemachine.views import queries
 from tq.statemachine.views.filters import Filter
-from tq.statemachine.views.job_slices import slice_limit
+from tq.statemachine.views.job_views import slice_limit
 from tq.store import keys
 from tq.store.tables import Table
 

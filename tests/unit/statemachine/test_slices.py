@@ -15,8 +15,8 @@ from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import record_ids, references
 from tq.statemachine.views import filters
-from tq.statemachine.views.dry_run import dry_run
 from tq.statemachine.views.filters import Filter
+from tq.statemachine.views.job_views import dry_run
 from tq.statemachine.views.listing import list_visible_tasks
 from tq.store.tables import Table
 

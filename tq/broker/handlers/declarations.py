@@ -13,8 +13,7 @@ from tq.broker.core.handler_table import handles
 from tq.broker.core.requester import Requester
 from tq.broker.replica.replica import Replica
 from tq.protocol import messages as m
-from tq.statemachine.views.declaration_notes import scan_notes
-from tq.statemachine.views.work_notes import scan_work_notes
+from tq.statemachine.views.notes import scan_declaration_notes, scan_work_notes
 
 NOTES_MAX: Final = 1_000
 CHECKED_PER_CHUNK: Final = 50
@@ -36,7 +35,7 @@ class DeclarationHandlers:
     def _check(self, requester: Requester, message: m.Declarations) -> Iterator[None]:
         replica, scope, notes = self._replica, requester.principal.queues, []
         # `tq cron sync`, which names an app's types, does not need the long scan of the tasks.
-        scans = [scan_notes] if message.types else [scan_notes, scan_work_notes]
+        scans = [scan_declaration_notes] if message.types else [scan_declaration_notes, scan_work_notes]
         now_ms = replica.log_time.now_ms()
         found = chain.from_iterable(scan(replica.machine, replica.txn, scope, now_ms) for scan in scans)
         for count, note in enumerate(found, 1):

@@ -24,7 +24,7 @@ from tq.model.named_limits import CHANGES, AcquireOutcome, LimitView, Settlement
 from tq.protocol import messages as m
 from tq.statemachine import commands
 from tq.statemachine.commands.named_limits import SUBMITTER
-from tq.statemachine.limits import rejected_calls
+from tq.statemachine.limits import step_requests
 from tq.statemachine.limits.limit_changes import not_found
 from tq.statemachine.views import limit_views
 
@@ -50,7 +50,7 @@ class LimitHandlers:
             index = self._replica.applied_index
             requester.send(m.AcquireLimitsReply(message.rid, index, int(AcquireOutcome.STALE), None))
         elif not message.uses:
-            is_listed = rejected_calls.is_listed(self._replica.txn, message.id)
+            is_listed = step_requests.is_rejected_call(self._replica.txn, message.id)
             outcome = AcquireOutcome.WAITING if is_listed else AcquireOutcome.GRANTED
             requester.send(m.AcquireLimitsReply(message.rid, self._replica.applied_index, int(outcome), None))
         else:

@@ -19,9 +19,8 @@ from tq.model import cron
 from tq.model.enums import STATE_NAMES
 from tq.model.views import BlockedScheduleView
 from tq.statemachine.schedules import crons
-from tq.statemachine.schedules.crons import Schedule
+from tq.statemachine.schedules.crons import Schedule, find_blocking_run
 from tq.statemachine.tasks.task import Task
-from tq.statemachine.views.blocking_runs import find_blocking_run
 from tq.store.txn import ReadTxn
 
 PAGE_SCHEDULES: Final = 10

@@ -23,11 +23,11 @@ from tq.broker.stats.task_findings import TaskFindings
 from tq.model import cbor
 from tq.model.views import BlockedView, QueueView, count_in_state
 from tq.statemachine.apply import StateMachine
-from tq.statemachine.batches.running_calls import count_running_calls
 from tq.statemachine.blockers.counts import count_blocked
 from tq.statemachine.blockers.oldest import OldestBlocked
 from tq.statemachine.limits.gates import Gates
-from tq.statemachine.views import fallback_load, queries
+from tq.statemachine.views import queries, queue_load
+from tq.statemachine.views.queue_load import count_running_calls
 from tq.store.txn import ReadTxn
 from tq.system import Clock
 
@@ -226,10 +226,10 @@ def _separate_fallback_tasks(
     machine: StateMachine, txn: ReadTxn, queue: int, gates: Gates, counts: QueueView, blocked: BlockedView
 ) -> None:
     """Add the counts of the fallback workers' tasks to ``blocked``, and remove their types from ``counts``."""
-    ready, reserved_types = fallback_load.count_ready(machine, queue, gates)
+    ready, reserved_types = queue_load.count_fallback_ready(machine, queue, gates)
     if ready := min(ready, count_in_state(counts, "pending") - blocked.get("blocked", 0)):
         blocked["fallback_ready"] = ready
-    if counts["running"] and (running := fallback_load.count_running(machine, txn, queue)):
+    if counts["running"] and (running := queue_load.count_fallback_running(machine, txn, queue)):
         blocked["fallback_running"] = min(running, counts["running"])
     counts["ready_types"] = [type_ for type_ in counts["ready_types"] if type_ not in reserved_types]
 

@@ -15,8 +15,7 @@ from tq.model.enums import EventKind
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.results import ApplyResult
 from tq.statemachine.tasks.task import read_task
-from tq.statemachine.views.failures import FailureGroup
-from tq.statemachine.views.rollbacks import has_chosen_rollback
+from tq.statemachine.views.failures import FailureGroup, has_chosen_rollback
 from tq.store.txn import ReadTxn
 
 RECENT_MS: Final = limits.HOUR_MS

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from tq.model import cbor
-from tq.statemachine.limits import borrowed_keys
+from tq.statemachine.limits import key_limit_record
 from tq.statemachine.table_scan import scan
 from tq.store import keys
 from tq.store.tables import Table
@@ -49,7 +49,7 @@ class Overrun(NamedTuple):
 
 def order_key(limit_id: bytes) -> bytes:
     """Return the resource of an order key, which is the same for the compensations that have borrowed the key."""
-    return ORDER_KEY + borrowed_keys.own_id(limit_id)
+    return ORDER_KEY + key_limit_record.own_id(limit_id)
 
 
 def schedule_runs(type_: int, name: str | None = None) -> bytes:

@@ -1,1 +1,1 @@
-"""Batch tasks, of which a worker runs several in one call. Start with ``gather.py``."""
+"""Batch tasks, of which a worker runs several in one call. Start with ``batch_claim.py``."""

@@ -9,7 +9,7 @@ from tq.model.enums import Feature
 from tq.model.task_spec import parse
 from tq.statemachine.attempts import overrun_record
 from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS, lanes_of, required_features
-from tq.statemachine.batches.gather import gather
+from tq.statemachine.batches.batch_claim import gather
 from tq.statemachine.blockers import kinds
 from tq.statemachine.blockers.allowances import Allowances
 from tq.statemachine.blockers.workers import Workers, find_batch_rules

@@ -21,7 +21,7 @@ from tq.model.positions import SUBMIT_ITEM_ERROR, SUBMIT_ITEM_ID, SUBMIT_ITEM_OU
 from tq.model.task_spec import parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
-from tq.statemachine.attempts.error_text import truncate_error
+from tq.statemachine.attempts.history import truncate_error
 from tq.statemachine.commands import Settle, Submit
 from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.cancel import task_not_found

@@ -7,25 +7,29 @@ listed ``Feature.NO_HOOKS``. Any other session proves nothing: its worker is old
 to declare its hooks. Neither does a session whose API key may not see the hook.
 
 KEYS has a row for each session that has declared hooks: CBOR ``[[type, [[queue, version's position], ...]], ...]``.
+
+Queues with a name per pod, tenant or release would fill the table, so a full table evicts unused routes. An abandoned
+queue looks like one that has scaled to zero, so its routes stay for as long as there is room. A worker that returns
+declares them again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Any
 
 from tq import limits
+from tq.auth.permissions import QueueScope
 from tq.errors import InvalidRequest, PayloadTooLarge, PermissionDenied, SessionLost, TqError, Unsupported
 from tq.model import cbor
-from tq.model.enums import Feature
+from tq.model.enums import FINAL_STATES, Feature, State
 from tq.model.hooks import HookDeclaration, check_states, check_template
 from tq.model.task_spec import check_name
 from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.commands import HooksDeclare, HooksRemove
-from tq.statemachine.hooks import eviction
 from tq.statemachine.hooks.hook_index import Version
 from tq.store import keys
 from tq.store.tables import Table
@@ -85,7 +89,7 @@ def _validate(ctx: ApplyContext, declarations: list[HookDeclaration]) -> list[Ho
         valid[type_] = HookDeclaration(type_, distinct, check_states(states), template)
         route_count += ctx.hooks.count_new_routes(valid[type_])
         if route_count > limits.HOOKS_MAX and ctx.state_format < replay_only.DECLARATION_EVICTION_FORMAT:
-            raise eviction.table_full(type_)
+            raise _table_full(type_)
     return list(valid.values())
 
 
@@ -99,7 +103,7 @@ def _admit(ctx: ApplyContext, session: Session, declarations: list[HookDeclarati
     if ctx.state_format < replay_only.HIDDEN_HOOKS_FORMAT:
         return
     ctx.hooks.check_visible(declarations, ctx.scope_of(session))
-    eviction.make_capacity(ctx, declarations, ctx.scope_of(session))
+    _make_capacity(ctx, declarations, ctx.scope_of(session))
 
 
 def _add(ctx: ApplyContext, declaration: HookDeclaration) -> list[list[Any]]:
@@ -185,3 +189,62 @@ def _delete_obsolete(ctx: ApplyContext, types: Iterable[str], sessions: Iterable
                         changed.add(type_)
     for type_ in sorted(changed):
         ctx.hooks.mark_changed(type_)
+
+
+# ---- Eviction ----
+
+
+def _make_capacity(ctx: ApplyContext, hooks: list[HookDeclaration], scope: QueueScope) -> None:
+    """Delete unused routes until these hooks fit, or change nothing and raise ``InvalidRequest``."""
+    index = ctx.hooks
+    excess = index.route_count + sum(map(index.count_new_routes, hooks)) - limits.HOOKS_MAX
+    if excess <= 0:
+        return
+    evicted = sorted(_rank_unused(ctx, hooks, scope))[:excess]
+    if len(evicted) < excess:
+        raise _table_full(hooks[-1].type)
+    for _rank, type_, queue in evicted:
+        del index.by_type[type_][queue]
+    for type_ in sorted({type_ for _rank, type_, _queue in evicted}):
+        index.mark_changed(type_)
+
+
+def _table_full(type_: str) -> InvalidRequest:
+    return InvalidRequest.of(
+        "hooks.type",
+        type_,
+        f"a cluster can watch at most {limits.HOOKS_MAX:,} pairs of task type and queue. Let each worker serve "
+        "fewer queues, or delete unused hooks with `tq hooks remove`",
+    )
+
+
+def _rank_unused(
+    ctx: ApplyContext, hooks: list[HookDeclaration], scope: QueueScope
+) -> Iterator[tuple[tuple[bool, bytes], str, str]]:
+    """Yield ``(rank, type, queue)`` for the routes without sessions and unfinished tasks.
+
+    The oldest come first, and those that a manifest declares come last. New tasks go to the queue that their type's
+    newest manifest declares, so that route is omitted. So are all routes of other apps' types without a manifest.
+    """
+    by_type, wanted = ctx.hooks.by_type, {hook.type: hook.queues for hook in hooks}
+    queues = {queue for routes in by_type.values() for queue in routes}
+    empty = {queue for queue in queues if queue in scope and not _has_unfinished_tasks(ctx, queue)}
+    for type_, routes in by_type.items():
+        declared = {version.tasks[type_].queue for version in ctx.manifests.by_type.get(type_, ())}
+        if not declared and type_ not in wanted:
+            continue
+        kept = {*wanted.get(type_, ()), ctx.manifests.declared_queue(type_)}
+        for queue in empty.intersection(routes) - kept:
+            newest = routes[queue][-1]
+            if not newest.sessions and not ctx.hooks.is_hidden(type_, queue, scope):
+                yield (queue in declared, newest.position), type_, queue
+
+
+def _has_unfinished_tasks(ctx: ApplyContext, queue: str) -> bool:
+    number = ctx.queues.numbers.get(queue)
+    return number is not None and any(
+        ctx.counts.value(keys.count_state(number, state, band))
+        for state in State
+        if state not in FINAL_STATES
+        for band in range(3)
+    )

@@ -21,7 +21,7 @@ from tq.errors import PermissionDenied
 from tq.model import cbor
 from tq.model.hooks import HookDeclaration, HookView
 from tq.model.task_spec import parse
-from tq.statemachine.manifests.version import Version as AppVersion
+from tq.statemachine.manifests.manifest_index import Version as AppVersion
 from tq.statemachine.table_scan import scan
 from tq.store import keys
 from tq.store.tables import Table

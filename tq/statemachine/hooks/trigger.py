@@ -1,4 +1,6 @@
-"""Records that a finished task needs its completion hook. ``hook_submit.py`` submits the hook in a later entry.
+"""Records that a finished task needs its completion hook or a notice (``tq/model/notices.py``).
+
+``hook_submit.py`` submits them in a later entry.
 
 The entry that finishes a watched task chooses the hook's ID, stores its template and sets a HOOK timer. It also makes
 that ID a consumer of the task's result (``workflows/inputs.py``), which retains the task until the hook has completed
@@ -20,10 +22,14 @@ from __future__ import annotations
 
 from hashlib import blake2b
 from typing import Final
+from uuid import UUID
 
 from tq import limits
 from tq.model.enums import NO_FAILURE, STATE_NAMES
 from tq.model.hooks import check_template
+from tq.model.notices import NOTICE_HEADER, PURGE_MARK_PREFIX, build_template, mark_key
+from tq.model.task_spec import parse
+from tq.statemachine import key_values, replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
 from tq.statemachine.log_formats import HOOK_QUEUES_FORMAT
@@ -37,6 +43,10 @@ from tq.store.txn import ReadTxn
 _UUID_TIME_BYTES: Final = 6
 _UUID_VERSION: Final = 0x70
 _UUID_VARIANT: Final = 0x80
+DEFERRED: Final = b""
+"""Stands for a notice's template until its timer fires."""
+_FREE_SPEC_BYTES_MAX: Final = 16 * limits.KIB
+_ENCODED_HEADER: Final = NOTICE_HEADER.encode()
 
 
 def find_template(ctx: ApplyContext, task: Task) -> bytes | None:
@@ -109,3 +119,37 @@ def _new_id(ctx: ApplyContext, watched_id: bytes) -> bytes:
     bits = blake2b(watched_id + keys.POSITION.pack(*ctx.next_position()), digest_size=10).digest()
     marked = bytes((_UUID_VERSION | bits[0] & 0x0F, bits[1], _UUID_VARIANT | bits[2] & 0x3F))
     return ctx.time_ms.to_bytes(_UUID_TIME_BYTES) + marked + bits[3:]
+
+
+# ---- Notices ----
+
+
+def schedule_notice(ctx: ApplyContext, task: Task) -> None:
+    """Set the timer for a task that ended without a worker's verdict, unless it is known to ask for no notice.
+
+    Unlike a hook, a notice does not retain its task. The user did not ask for it, and its queue may have no worker.
+    """
+    if ctx.state_format < replay_only.NOTICES_FORMAT:
+        return
+    is_too_costly = task.spec_bytes > _FREE_SPEC_BYTES_MAX and ctx.is_read_budget_spent  # A command can cancel 1,000.
+    if (is_too_costly or read_notice_template(ctx, task.id)) and not _consume_purge_mark(ctx, task.id):
+        set_timer(ctx, task.id, DEFERRED, 0)
+
+
+def read_notice_template(ctx: ApplyContext, id: bytes) -> bytes | None:
+    """Return the encoded notice that a task's spec asks for, or None."""
+    raw = ctx.txn.get(Table.SPECS, id)
+    if raw is None:
+        raise AssertionError(f"task {id.hex()} has no spec")
+    if len(raw) > _FREE_SPEC_BYTES_MAX:
+        ctx.read_bytes += len(raw)
+    elif _ENCODED_HEADER not in raw:  # This is much faster than parsing.
+        return None
+    spec = parse(raw)
+    return build_template(spec.queue) if NOTICE_HEADER in dict(spec.headers) else None
+
+
+def _consume_purge_mark(ctx: ApplyContext, id: bytes) -> bool:
+    if ctx.state_format < replay_only.PURGE_MARKS_FORMAT:
+        return False
+    return key_values.remove(ctx, mark_key(PURGE_MARK_PREFIX, str(UUID(bytes=id))))

@@ -16,23 +16,23 @@ A line has a row for each priority, and a row with the last round of each fair k
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
 
 from tq.model.named_limits import LimitUse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.limits import fairness
 from tq.statemachine.limits.definitions import NAMED_MARK, limit_id
-from tq.statemachine.limits.fair_line_rows import Line, read_line
 from tq.statemachine.limits.gated_lanes import GROUP_MARK, group_id, signature_of
 from tq.statemachine.limits.gates import RANKED_LANES_MAX
 from tq.statemachine.tasks.task import NO_LIMIT, Task
 from tq.store import keys
 from tq.store.tables import Table
-from tq.store.txn import ReadTxn
+from tq.store.txn import ReadTxn, Txn
 
 _LAST: Final = struct.Struct(">QI")  # A fair key's last round, and the epoch.
 _SWEEP_ROWS: Final = 3  # Each new row checks this many others for deletion.
+_LINE: Final = struct.Struct(">QQI")
 
 
 def assign_position(ctx: ApplyContext, task: Task, uses: Sequence[LimitUse]) -> tuple[int, int]:
@@ -157,3 +157,30 @@ def _first_round(txn: ReadTxn, queue: int, priority: int, id: bytes) -> int | No
                 rounds.append(int(keys.READY_POSITION.unpack(position)[1]))
             start = keys.prefix_end(lane_prefix) or b""
     return min(rounds, default=None)
+
+
+# ---- Stored rounds ----
+
+
+class Line(NamedTuple):
+    """One line at one priority. ``current`` is the latest round that was granted, and ``top`` that was assigned."""
+
+    current: int
+    top: int
+    epoch: int
+
+    def pack(self) -> bytes:
+        return _LINE.pack(*self)
+
+
+def read_line(txn: ReadTxn, queue: int, priority: int, id: bytes) -> Line | None:
+    raw = txn.get(Table.KEYS, keys.fair_line(queue, priority, id))
+    return None if raw is None else Line(*_LINE.unpack(raw))
+
+
+def advance_lines(txn: Txn, queue: int, priority: int, ids: Iterable[bytes], round_: int) -> None:
+    """Record that a task or request of these lines has started."""
+    for id in ids:
+        line = read_line(txn, queue, priority, id)
+        if line is not None and round_ > line.current:
+            txn.put(Table.KEYS, keys.fair_line(queue, priority, id), line._replace(current=round_).pack())

@@ -17,7 +17,7 @@ from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import LimitChange, LimitsDeclare, Timer
 from tq.statemachine.commands.named_limits import SUBMITTER
-from tq.statemachine.limits import charges, key_limits, rejected_calls
+from tq.statemachine.limits import charges, key_limits, step_requests
 from tq.statemachine.limits.definitions import Definition, limit_id, without_key
 from tq.statemachine.limits.limit_index import LimitIndex
 from tq.statemachine.limits.named_limit import NamedLimit
@@ -129,7 +129,7 @@ def change(ctx: ApplyContext, command: LimitChange) -> TqError | None:
     limit.is_announced = False
     key_limits.reevaluate_heads(ctx, limit)
     if command.change == "resume":
-        rejected_calls.wake(ctx, limit.id)
+        step_requests.wake_rejected_calls(ctx, limit.id)
     return None
 
 

@@ -4,6 +4,10 @@ A step's request takes a position in its task's queue, and is ranked against the
 start, it stays open. The worker then asks again, withdraws it, or releases the task. A released task is suspended like
 any other, and immediately becomes pending with the request's limits and position. It thus gets the charge and a worker
 together. The rows of its suspension stay, so that its other waits can still end its wait for the limits.
+
+A *rejected call* is a task that has paused a limit. It is woken when an operator resumes that limit. Such a task sleeps
+for its own delay, instead of waiting in the limit's queue. Until it is pending again, a row lists it at the limit that
+it paused last. The row holds the end of the delay, after which any sleep has another cause.
 """
 
 from __future__ import annotations
@@ -12,21 +16,24 @@ from typing import Any
 
 from tq import limits
 from tq.errors import InvalidRequest, TqError
-from tq.model.enums import State
+from tq.model.enums import Reason, State
 from tq.model.named_limits import TASK_CHARGE, AcquireOutcome, LimitUse, Settlement, check_counts, check_uses
 from tq.model.reports import WaitBody
 from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.attempts.session_state import read_leases
 from tq.statemachine.batches import carrier
-from tq.statemachine.commands import LimitsAcquire, LimitsSettle
+from tq.statemachine.commands import LimitsAcquire, LimitsSettle, Timer
 from tq.statemachine.durable import suspend, suspension_record
-from tq.statemachine.limits import charges, fair_lines, key_limits, rejected_calls, task_limits
-from tq.statemachine.limits.fair_line_rows import advance_lines
+from tq.statemachine.limits import charges, fair_lines, key_limits, task_limits
+from tq.statemachine.limits.fair_lines import advance_lines
 from tq.statemachine.limits.gates import Gates
 from tq.statemachine.limits.limit_index import Charge, read_charge, read_charges
-from tq.statemachine.tasks.task import Event, Task
-from tq.statemachine.tasks.transitions import load, save, to_pending
+from tq.statemachine.tasks.task import Event, Task, read_task
+from tq.statemachine.tasks.transitions import load, must_load, save, to_pending
+from tq.statemachine.workflows.dependencies import resume
 from tq.store import keys
+from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 _DOUBLINGS_MAX = 32
@@ -186,6 +193,59 @@ def _pause(ctx: ApplyContext, task: Task, item: Settlement, name: str, key: str 
     delay_ms = max(duration_ms, min(duration_ms << max(0, named.pauses - 1), limits.LIMIT_SNOOZE_MS_MAX))
     if item.number == TASK_CHARGE:
         named.snooze_ms = delay_ms
-    rejected_calls.add(ctx, task, limit.id, delay_ms)
+    _add_rejected_call(ctx, task, limit.id, delay_ms)
     save(ctx, task)
     return delay_ms
+
+
+# ---- Rejected calls ----
+
+
+def _add_rejected_call(ctx: ApplyContext, task: Task, limit: bytes, delay_ms: int) -> None:
+    """List a running task, and the other items of its batch, at the limit that it has paused."""
+    if ctx.state_format < replay_only.RESUME_WAKES_FORMAT:
+        return
+    named, items = task_limits.attach(task), [task]
+    if named.batch_size:
+        fences = range(named.batch_fence, named.batch_fence + named.batch_size)
+        leases = read_leases(ctx.txn, task.session)
+        items += [must_load(ctx, id) for id, fence in leases if fence in fences and id != task.id]
+    for item in items:
+        named = task_limits.attach(item)
+        task_limits.forget_pause(ctx, item, named)
+        named.paused_limit = limit
+        ctx.txn.put(Table.KEYS, keys.rejected_call(limit, item.id), keys.pack_u64(ctx.time_ms + delay_ms))
+        save(ctx, item)
+
+
+def is_rejected_call(txn: ReadTxn, id: bytes) -> bool:
+    """Return whether a running task has paused a limit that was not resumed since. Its worker polls for that."""
+    task = read_task(txn, id)
+    return task is not None and task.named is not None and bool(task.named.paused_limit)
+
+
+def wake_rejected_calls(ctx: ApplyContext, limit: bytes) -> None:
+    """Wake one slice of the tasks that paused a limit. The LIMIT_RESUMED timer continues with the next."""
+    prefix = keys.rejected_call(limit)
+    rows = ctx.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), limits.KEY_LIMIT_SLICE_TASKS)
+    for key, until_ms in rows:
+        task = must_load(ctx, key[keys.REJECTED_CALL_ID])
+        named = task_limits.attach(task)
+        task_limits.forget_pause(ctx, task, named)
+        named.pauses = 0
+        if task.state is State.SCHEDULED and named.snooze_ms is not None:
+            task.due_ms = _clear_delay(ctx, task)
+            to_pending(ctx, task, Event.DUE)
+        elif task.state is State.WAITING and task.reason == Reason.ASLEEP and keys.unpack_u64(until_ms) > ctx.time_ms:
+            resume(ctx, task)
+        else:
+            save(ctx, task)
+    if len(rows) == limits.KEY_LIMIT_SLICE_TASKS:
+        ctx.txn.put(Table.TIMERS, keys.timer(Timer.LIMIT_RESUMED, ctx.time_ms, limit), b"")
+
+
+def _clear_delay(ctx: ApplyContext, task: Task) -> int:
+    """Move a scheduled task's timer to now, because the task's wait in its queue counts from that time."""
+    ctx.txn.delete(Table.TIMERS, keys.timer(Timer.DUE, task.due_ms, task.id))
+    ctx.txn.put(Table.TIMERS, keys.timer(Timer.DUE, ctx.time_ms, task.id), b"")
+    return ctx.time_ms

@@ -23,7 +23,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.commands import ManifestDeclare
 from tq.statemachine.limits import limit_changes
-from tq.statemachine.manifests.version import Version
+from tq.statemachine.manifests.manifest_index import Version
 from tq.store import keys
 from tq.store.tables import Table
 

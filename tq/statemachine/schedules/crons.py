@@ -607,3 +607,14 @@ def to_view(txn: ReadTxn, schedule: Schedule) -> dict[str, Any]:
         "skipped": schedule.skipped,
         "missed": schedule.missed,
     }
+
+
+def find_blocking_run(txn: ReadTxn, schedule: Schedule) -> t.Task | None:
+    """Return the oldest run that can block the schedule, preferably one that is not waiting itself."""
+    ids = schedule.last_ids
+    if schedule.plan.overlap == "allow":  # Only a unique key can then cause skips, and the latest run would hold it.
+        ids = ids[-1:] if schedule.skipped and schedule.last_error is None else []
+    runs = [
+        t.unpack(id, raw) for id in ids if (raw := txn.get(Table.TASKS, id)) and t.state_of(raw) not in FINAL_STATES
+    ]
+    return min(runs, key=lambda run: run.state is State.WAITING, default=None)

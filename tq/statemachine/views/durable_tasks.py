@@ -17,8 +17,7 @@ from tq.auth.permissions import QueueScope
 from tq.model.enums import DURABLE_STATUSES, FINAL_STATES, DurableStatus
 from tq.model.views import TaskView
 from tq.statemachine.tasks import task as t
-from tq.statemachine.views.durable_status import durable_status
-from tq.statemachine.views.task_view import queue_and_type, task_view
+from tq.statemachine.views.task_view import durable_status, queue_and_type, task_view
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn

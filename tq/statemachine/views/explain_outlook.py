@@ -9,9 +9,9 @@ from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.limits import overtaking
 from tq.statemachine.stored_text import VisibilityCheck
 from tq.statemachine.tasks import stopping_holders
-from tq.statemachine.tasks.key_holders import find_other_key_holder
+from tq.statemachine.tasks.duplicates import find_other_key_holder
 from tq.statemachine.tasks.task import Task, read_task
-from tq.statemachine.views.nested_tasks import find_stopping_predecessor
+from tq.statemachine.views.retry_effects import find_stopping_predecessor
 from tq.store.txn import ReadTxn
 
 

@@ -1,4 +1,4 @@
-"""Group failures by queue, task type, error class and code location.
+"""Group failures by queue, task type, error class and code location, and tell which of them need no operator.
 
 Groups are computed on request from the most recent dead tasks and the tasks that wait for a retry. At most SCANNED_MAX
 of each are scanned, and the result says whether that covered everything. The location is the innermost traceback frame
@@ -9,6 +9,15 @@ search.
 
 Rejected alternative: counting failures in the state. Every outcome of a task that failed before would have to look up
 where it was counted, for a page that is rarely open.
+
+A failure is *handled* if the application has provided for it. Only the children that a parent with ``wait_for_cleanup``
+has awaited are indexed. A child that was merely submitted must not count as handled, so the children of other parents
+never do.
+
+A *rollback* is a saga that the application has ended with ``Fatal``, and whose compensations have run. It is a
+business outcome, such as a declined card, so it needs no operator. The task is still dead. Exhausted attempts,
+deadlines, ``give_up_on`` and tq's own subclasses of ``Fatal`` are not rollbacks. Neither is the failure of a
+compensation, or of a task without compensations, which could have returned a value instead.
 """
 
 from __future__ import annotations
@@ -21,22 +30,26 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
-from tq.model.enums import CRON_HEADER, STEP_HEADER, State
-from tq.model.task_spec import parse
+from tq.model.enums import CRON_HEADER, STEP_HEADER, Reason, State
+from tq.model.failure_facts import FATAL_REASON
+from tq.model.input_markers import DELEGATED_MARKER, GROUP_MARKERS
+from tq.model.task_spec import ON_DONE, parse
 from tq.statemachine import replay_only, stored_text
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import Timer
-from tq.statemachine.durable import compensated_children, step_log
+from tq.statemachine.durable import awaited_children, compensated_children, step_log, suspension_record
 from tq.statemachine.limits import overtaking
 from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.queues.interning import find_name
 from tq.statemachine.schedules import crons
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
-from tq.statemachine.tasks.key_holders import is_key_held
-from tq.statemachine.views import rollbacks
+from tq.statemachine.tasks.duplicates import is_key_held
+from tq.statemachine.tasks.task import Task
 from tq.statemachine.views.explain_cleanup import is_cleanup_complete
-from tq.statemachine.views.handled_failures import HandledFailures
+from tq.statemachine.workflows import inputs, records
+from tq.statemachine.workflows.edge_rows import read_edges
+from tq.statemachine.workflows.group import read as read_group
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -58,6 +71,7 @@ _FRAME: Final = re.compile(r'File "([^"\n]+)", line \d+, in ([^\n]+)')
 _LIBRARY_PATH: Final = re.compile(r"site-packages|dist-packages|[/\\]lib[/\\]python3|^<frozen|[/\\]Lib[/\\]")
 _GENERATED_PATHS: Final = ("<string>", "<attrs generated", "<sqlalchemy generated")
 _SLASHES: Final = re.compile(r"[/\\]")
+RECEIVERS_MAX: Final = 8  # The tasks that are examined for each group.
 
 
 def error_location(traceback: str, state_format: int = FORMAT) -> str:
@@ -83,7 +97,7 @@ class FailureGroup:
     and ``other_message`` is one of their messages. ``held_keys`` counts the tasks that a retry would make a second
     holder of their unique key. ``handled`` and ``handled_steps`` are the parts of ``dead`` and ``steps`` that need no
     operator. ``compensations`` and ``latest_runs`` count the dead tasks that are compensations, or the most recently
-    finished runs of their schedules. ``rolled_back`` is the part of ``handled`` that ``rollbacks.py`` defines.
+    finished runs of their schedules. ``rolled_back`` counts the rollbacks, which are part of ``handled``.
     """
 
     queue: str
@@ -179,6 +193,31 @@ class Failure:
     ended_ms: int = 0
 
 
+class HandledFailures:
+    """Classifies the failures of one search. Many tasks can share a group, so the results for groups are kept."""
+
+    def __init__(self) -> None:
+        self._is_tolerant: dict[bytes, bool] = {}
+
+    def is_handled(self, txn: ReadTxn, task: t.Task) -> bool:
+        """Return whether a group tolerates the task's failure, or the task is dead and its parent has continued."""
+        groups = list(_iter_groups(txn, task))
+        if any(self._tolerates(txn, id) for id in groups):
+            return True
+        if task.state is not State.DEAD:
+            return False
+        items = [task.id, *groups]
+        parents = filter(None, (awaited_children.find_parent(txn, id) for id in items))
+        return awaited_children.is_marked_as_handled(txn, task) or any(_has_passed(txn, id, items) for id in parents)
+
+    def _tolerates(self, txn: ReadTxn, group_id: bytes) -> bool:
+        if group_id not in self._is_tolerant:
+            self._is_tolerant[group_id] = any(
+                _accepts_failures(txn, id, group_id) for id in _list_receivers(txn, group_id)
+            )
+        return self._is_tolerant[group_id]
+
+
 @attrs.define
 class FailureSearch:
     """One search for failures. ``is_complete`` means that every failed task was scanned.
@@ -271,9 +310,9 @@ def _read_failure(
     may_change |= is_dead and not is_undone_child and compensated_children.has_parent(txn, task)
     is_handled = handled.is_handled(txn, task)
     may_change |= is_handled and is_dead and compensated_children.has_parent(txn, task)
-    has_chosen_rollback = rollbacks.has_chosen_rollback(txn, task)
-    is_rolled_back = has_chosen_rollback and is_cleanup_complete(txn, task)
-    may_change |= has_chosen_rollback and not is_rolled_back
+    is_chosen = has_chosen_rollback(txn, task)
+    is_rolled_back = is_chosen and is_cleanup_complete(txn, task)
+    may_change |= is_chosen and not is_rolled_back
     unique_hash = task.unique_hash if is_dead and task.flags & t.UNIQUE_RUNNING else b""
     first_ms, bytes_searched = _find_first_occurrence(txn, task, error_type, place)
     message_hash = blake2b(message.encode(errors="replace"), digest_size=8).digest()
@@ -290,7 +329,7 @@ def _read_failure(
         message,
         is_compensated=steps.is_undone or is_undone_child,
         may_change=may_change,
-        bytes_searched=bytes_searched + len(spec) + has_chosen_rollback * steps.undo_count * step_log.RECORD_COST_BYTES,
+        bytes_searched=bytes_searched + len(spec) + is_chosen * steps.undo_count * step_log.RECORD_COST_BYTES,
         message_hash=message_hash,
         is_handled=is_handled or is_rolled_back,
         is_rolled_back=is_rolled_back,
@@ -330,3 +369,61 @@ def find_last_error(txn: ReadTxn, task: t.Task) -> list[Any] | None:
 _FAILED_STATES: Final = (State.DEAD, State.SCHEDULED)
 _DEAD_RANGE: Final = bytes((State.DEAD,)), bytes((State.DEAD + 1,))
 _SCHEDULED_RANGE: Final = bytes((Timer.DUE,)), bytes((Timer.DUE + 1,))
+
+
+# ---- Handled failures ----
+
+
+def _iter_groups(txn: ReadTxn, task: t.Task) -> Iterator[bytes]:
+    """Yield the IDs of the groups around a task, innermost first."""
+    member = task.member
+    while member is not None:
+        yield member.group
+        outer = read_group(txn, member.group)
+        member = None if outer is None else outer.member
+
+
+def _list_receivers(txn: ReadTxn, group_id: bytes) -> list[bytes]:
+    prefix = keys.dependent(group_id)
+    rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), RECEIVERS_MAX)
+    record = read_group(txn, group_id)
+    workflow = None if record is None else records.find_creator(txn, record)
+    owners = [workflow.owner] if workflow is not None and workflow.owner else []
+    return [*[key[keys.DEPENDENT_ID] for key, _ in rows], *inputs.list_consumers(txn, group_id, RECEIVERS_MAX), *owners]
+
+
+def _accepts_failures(txn: ReadTxn, id: bytes, group_id: bytes) -> bool:
+    """Return whether a task has returned the group or receives its results, and does so even if members fail."""
+    if inputs.read_delegate(txn, id) in [(group_id, DELEGATED_MARKER + marker) for marker in GROUP_MARKERS]:
+        return True
+    return (group_id, ON_DONE) in read_edges(txn, id) and group_id in dict(inputs.read_inputs(txn, id))
+
+
+def _has_passed(txn: ReadTxn, parent_id: bytes, items: list[bytes]) -> bool:
+    """Return whether a parent has completed, or is healthy and no longer waits for any of these tasks and groups."""
+    parent = t.read_task(txn, parent_id)
+    if parent is None:
+        return False
+    if parent.state is State.COMPLETED:
+        return True
+    if parent.state not in (State.PENDING, State.RUNNING) and not suspension_record.is_suspended(parent):
+        return False
+    suspension = suspension_record.read(txn, parent_id)
+    return suspension is None or set(items).isdisjoint(suspension.ids)
+
+
+# ---- Rollbacks ----
+
+
+def has_chosen_rollback(txn: ReadTxn, task: Task) -> bool:
+    """Return whether a task is dead because it raised ``Fatal``, and has begun to run its compensations."""
+    if task.state is not State.DEAD or task.reason != Reason.PERMANENT:
+        return False
+    header = step_log.read_header(txn, task)
+    if not header.undo_count or header.has_successor or not (header.is_undone or header.undo_ms):
+        return False
+    rows = (row for row, _size in history.read_rows_lazily(txn, task, is_reversed=True) if row[history.ROW_ERROR])
+    if history.failure_facts(next(rows, None)).no_retry_reason != FATAL_REASON:
+        return False
+    is_compensation = STEP_HEADER in dict(parse(txn.get(Table.SPECS, task.id) or b"").headers)
+    return not is_compensation and not step_log.read_rejected_undos(txn, task.id, 1)

@@ -30,7 +30,7 @@ from tq.statemachine.commands import FORMAT_BY_FILTER_LENGTH
 from tq.statemachine.log_formats import SEARCH_FILTERS_FORMAT
 from tq.statemachine.queues.interning import find_name, find_number
 from tq.statemachine.tasks import task as t
-from tq.statemachine.tasks.key_holders import find_other_key_holder
+from tq.statemachine.tasks.duplicates import find_other_key_holder
 from tq.statemachine.views.failures import error_location
 from tq.store import keys
 from tq.store.tables import Table

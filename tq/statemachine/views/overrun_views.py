@@ -12,7 +12,8 @@ from tq.statemachine.attempts.overruns import list_successors
 from tq.statemachine.blockers.find import check_queue
 from tq.statemachine.blockers.kinds import QueueSlotsFull
 from tq.statemachine.duration_format import format_duration
-from tq.statemachine.limits import borrowed_keys, key_limit_record, key_limits
+from tq.statemachine.limits import key_limit_record, key_limits
+from tq.statemachine.limits import key_limit_record as borrowed_keys
 from tq.statemachine.limits.definitions import limit_id, read_definitions
 from tq.statemachine.limits.named_limit import NEVER, read_named_limit
 from tq.statemachine.queues import queue_settings

@@ -1,5 +1,8 @@
 """Finds the unfinished tasks that need an operator, although no counter shows them.
 
+These are tasks that an error has paused, steps that keep failing, tasks that share a unique key, and order keys whose
+first task keeps failing, so that the tasks behind it wait for its retries.
+
 Each scan covers a limited number of rows. The generators yield after about a millisecond of work, and the caller may
 apply log entries at each yield.
 """
@@ -12,16 +15,20 @@ from typing import Final
 from uuid import UUID
 
 from tq import limits
+from tq.model import step_record
 from tq.model.divergence import Cause, without_message
+from tq.model.enums import State
+from tq.model.step_record import Kind, StepRecord
+from tq.model.task_spec import parse
 from tq.model.views import ErrorGroupView, FindingsView, RetryingKeysView, SharedKeyView
+from tq.statemachine.attempts import history
 from tq.statemachine.commands import Timer
-from tq.statemachine.durable import pause_record
+from tq.statemachine.durable import pause_record, step_log
 from tq.statemachine.queues.interning import find_name
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
-from tq.statemachine.tasks.key_holders import scan_shared_keys
-from tq.statemachine.views.failing_step import find_failing_step
-from tq.statemachine.views.retrying_keys import scan_retrying_keys
+from tq.statemachine.tasks.duplicates import scan_shared_keys
+from tq.statemachine.tasks.task import Task
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -29,13 +36,19 @@ from tq.store.txn import ReadTxn
 TASKS_MAX: Final = 1_000  # Of each kind: paused, running, and suspended with the earliest timers.
 TASKS_PER_PAGE: Final = 50
 KEYS_PER_PAGE: Final = 2_000
-RECORDS_CHECKED_MAX: Final = 8  # A step that keeps failing has one of its task's latest records.
-BYTES_CHECKED_MAX: Final = 64 * limits.KIB
+SCAN_RECORDS_MAX: Final = 8  # A step that keeps failing has one of its task's latest records.
+SCAN_BYTES_MAX: Final = 64 * limits.KIB
 TRIES_MIN: Final = 2
 REPORTED_PER_QUEUE_MAX: Final = 20
 
 Findings = dict[int, FindingsView]
 """The findings by queue number."""
+# Concurrent steps can add records after a failed try, but the next try is among the newest records again.
+RECORDS_CHECKED_MAX: Final = 1_000
+BYTES_CHECKED_MAX: Final = 4 * limits.MIB
+BLOCKED_MS_MIN: Final = 10 * limits.MINUTE_MS
+ORDER_KEYS_MAX: Final = 5_000
+READS_PER_PAGE: Final = 100
 
 
 def scan_findings(txn: ReadTxn, now_ms: int, findings: Findings) -> Iterator[None]:
@@ -57,7 +70,7 @@ def scan_findings(txn: ReadTxn, now_ms: int, findings: Findings) -> Iterator[Non
         if count % KEYS_PER_PAGE == 0:
             yield
     retrying: dict[int, RetryingKeysView] = {}
-    yield from scan_retrying_keys(txn, now_ms, retrying)
+    yield from _scan_retrying_keys(txn, now_ms, retrying)
     for queue, view in retrying.items():
         findings.setdefault(queue, {})["retrying_keys"] = view
 
@@ -102,7 +115,7 @@ def _check_task(txn: ReadTxn, id: bytes, pauses: _ErrorGroups, steps: _ErrorGrou
         if (divergence := pause.divergence).cause == Cause.ERROR:
             pauses.add(txn, task, divergence.recorded, without_message(divergence.detail), pause.tries, pause.since_ms)
         return
-    step = find_failing_step(txn, task, RECORDS_CHECKED_MAX, BYTES_CHECKED_MAX)
+    step = find_failing_step(txn, task, SCAN_RECORDS_MAX, SCAN_BYTES_MAX)
     # The broker stores records without validating them.
     if step is not None and step.error is not None and type(step.tries) is int and step.tries >= TRIES_MIN:
         name, error = (str(text)[: limits.NAME_CHARS_MAX] for text in (step.name, step.error[0]))
@@ -115,3 +128,85 @@ def _add_shared_key(txn: ReadTxn, task: t.Task, views: list[SharedKeyView]) -> N
         view["count"] += 1
     elif len(views) < REPORTED_PER_QUEUE_MAX:
         views.append(SharedKeyView(type=type_, count=1, example=str(UUID(bytes=task.id))))
+
+
+# ---- Failing steps ----
+
+
+def find_failing_step(
+    txn: ReadTxn, task: Task, records_max: int = RECORDS_CHECKED_MAX, bytes_max: int = BYTES_CHECKED_MAX
+) -> StepRecord | None:
+    """Return the newest record of a failed try whose step has no later record, or None if there is none."""
+    count, read_bytes = step_log.count_records(txn, task), 0
+    later_keys: set[bytes] = set()
+    for number in reversed(range(max(0, count - records_max), count)):
+        value = txn.get(Table.HISTORY, keys.step_log_row(task.id, number))
+        if value is None or read_bytes > bytes_max:  # A rerun may not have copied its older records yet.
+            break
+        read_bytes += len(value)
+        row = value[step_log.TIME_BYTES :]
+        key = step_record.peek_key(row)
+        if (record := step_record.decode_note(row)) is not None:
+            if record.kind is Kind.TRY and key not in later_keys and _has_error(record):
+                return record
+            if isinstance(record.keys, list):  # The code no longer calls these steps.
+                later_keys.update(skipped for skipped in record.keys if isinstance(skipped, bytes))
+        later_keys.add(key)
+    return None
+
+
+def _has_error(record: StepRecord) -> bool:
+    """Return whether a record has a well-formed error. The broker stores records without validating them."""
+    return isinstance(record.error, list) and [type(part) for part in record.error] == [str, str, str]
+
+
+# ---- Order keys that retries block ----
+
+
+def _scan_retrying_keys(txn: ReadTxn, now_ms: int, views: dict[int, RetryingKeysView]) -> Iterator[None]:
+    """Add a view for each queue that has such keys, by its number. The caller may apply log entries at each yield."""
+    start = keys.limit_order(b"")
+    stop, reads = keys.prefix_end(start), 0
+    for _ in range(ORDER_KEYS_MAX):
+        rows = txn.scan(Table.KEYS, start, stop, 2)
+        if len(rows) < 2:
+            return
+        (first_key, first_id), (second_key, second_id) = rows
+        prefix = first_key[keys.LIMIT_ORDER_PREFIX]
+        start, reads = keys.prefix_end(prefix) or b"", reads + 1
+        task = t.read_task(txn, first_id) if second_key.startswith(prefix) else None
+        if task is not None and task.history_count:
+            reads += task.attempt
+            since_ms = _find_first_failure_ms(txn, task)
+            if since_ms is not None and now_ms - since_ms >= BLOCKED_MS_MIN:
+                views[task.queue] = _add_key(txn, views.get(task.queue), task, second_id, since_ms / 1000)
+        if reads >= READS_PER_PAGE:
+            reads = 0
+            yield
+
+
+def _find_first_failure_ms(txn: ReadTxn, task: Task) -> int | None:
+    """Return when the task's current series of failed attempts began, or None if it is not in such a series."""
+    if task.state not in (State.SCHEDULED, State.PENDING, State.RUNNING):
+        return None
+    attempt, since_ms = task.attempt - (task.state is State.RUNNING), None
+    for row, _size in history.read_rows_lazily(txn, task, is_reversed=True):
+        if attempt < 1:
+            break
+        if row[history.ROW_KIND] in (history.FAILED, history.TIMED_OUT):
+            attempt, since_ms = row[history.ROW_ATTEMPT] - 1, row[history.ROW_ENDED_MS]
+    return since_ms
+
+
+def _add_key(txn: ReadTxn, view: RetryingKeysView | None, task: Task, waiting: bytes, since: float) -> RetryingKeysView:
+    if view is not None and view["since"] <= since:
+        view["count"] += 1
+        return view
+    spec = parse(txn.get(Table.SPECS, task.id) or b"")
+    return RetryingKeysView(
+        count=1 if view is None else view["count"] + 1,
+        key=spec.order_key or (spec.debounce[0] if spec.debounce else ""),
+        example=str(UUID(bytes=task.id)),
+        waiting=str(UUID(bytes=waiting)),
+        since=since,
+    )

@@ -5,21 +5,30 @@ from __future__ import annotations
 from typing import Any, Final
 
 from tq.model import cbor
-from tq.model.enums import FINAL_STATES, PART_HISTORY, PART_PAYLOAD, PART_RESULT, SUSPENDED_REASONS, Reason, State
+from tq.model.enums import (
+    FINAL_STATES,
+    PART_HISTORY,
+    PART_PAYLOAD,
+    PART_RESULT,
+    SUSPENDED_REASONS,
+    DurableStatus,
+    Reason,
+    State,
+)
 from tq.model.task_options import OPAQUE_OPTIONS
 from tq.model.task_spec import ON_NAMES, opaque_options, parse
 from tq.model.views import AttemptView, BasicTaskFields, RequestedTaskFields, TaskView
 from tq.statemachine.attempts import checkpoint, history
-from tq.statemachine.attempts.error_text import unpack_error
+from tq.statemachine.attempts.history import unpack_error
+from tq.statemachine.durable import pause_record, step_log, suspension_record
 from tq.statemachine.queues.interning import find_name
 from tq.statemachine.stored_text import VisibilityCheck, hide_all, render_attempt_error
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.views import last_log_lines
-from tq.statemachine.views.awaited_by import add_awaited_by
-from tq.statemachine.views.durable_status import add_durable_fields
-from tq.statemachine.workflows import edge_rows
+from tq.statemachine.workflows import edge_rows, group
+from tq.statemachine.workflows.group_record import Group
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -33,6 +42,10 @@ TASK_FIELDS: Final = (
     *RequestedTaskFields.__annotations__,
 )
 """The fields that the view of any task has if all parts are requested."""
+_AWAITED_CHECKED_MAX: Final = 20  # How many of the awaited tasks are checked for an open promise.
+AWAITERS_LISTED_MAX: Final = 20
+AWAITERS_SCANNED_MAX: Final = 200
+"""The rows examined for an item and for each group around it. An item's ordinary dependents have such rows too."""
 
 
 def task_view(
@@ -173,3 +186,95 @@ def _display_error(task: Task, stored_error: list[Any], is_visible: VisibilityCh
 def queue_and_type(txn: ReadTxn, task: Task) -> tuple[str, str]:
     """Return the names of the task's queue and type."""
     return find_name(txn, keys.KIND_QUEUE, task.queue), find_name(txn, keys.KIND_TYPE, task.type)
+
+
+# ---- What a durable task is doing, and why it is paused ----
+
+
+def durable_status(txn: ReadTxn, task: t.Task) -> DurableStatus | None:
+    """Return what an unfinished durable task is doing, or None if the task has finished or has no step history.
+
+    A suspended task is classified by what will wake it: APPROVAL for a promise that has no value yet (``UNANSWERED``),
+    WAITING for other tasks or signals, and SLEEPING for only a timer.
+    """
+    if task.state in FINAL_STATES or not step_log.count_records(txn, task):
+        return None
+    if pause_record.read(txn, task.id) is not None:
+        return DurableStatus.PAUSED
+    if task.state is State.RUNNING:
+        return DurableStatus.RUNNING
+    if task.state is not State.WAITING:
+        return DurableStatus.QUEUED
+    suspension = suspension_record.read(txn, task.id) if suspension_record.is_suspended(task) else None
+    if suspension is None:
+        # The task is cleaning up, or is waiting to take over the result of a task that its function has returned.
+        return DurableStatus.WAITING
+    headers = txn.get_many(Table.TASKS, suspension.ids[:_AWAITED_CHECKED_MAX])
+    if any(t.reason_of(raw) == Reason.UNANSWERED for raw in headers.values()):
+        return DurableStatus.APPROVAL
+    return DurableStatus.WAITING if suspension.ids or suspension.signals else DurableStatus.SLEEPING
+
+
+def add_durable_fields(txn: ReadTxn, task: t.Task, view: TaskView) -> None:
+    """Add the ``durable_status`` and ``divergence`` fields to a task's view, omitting those that do not apply.
+
+    A task is paused if its code stops matching its step history. ``divergence`` then describes the mismatch.
+    ``recorded`` is the step that the history expected, ``held`` lists the calls that the code made instead, and
+    ``may_repeat`` lists those of them that could repeat finished work. ``tries`` counts the automatic tries since the
+    pause.
+    """
+    status = durable_status(txn, task)
+    if status is None:
+        return
+    view["durable_status"] = status.value
+    pause = pause_record.read(txn, task.id) if status is DurableStatus.PAUSED else None
+    if pause is None:
+        return
+    divergence = pause.divergence
+    view["divergence"] = {
+        "position": divergence.position,
+        "recorded": divergence.recorded,
+        "held": divergence.held,
+        "cause": divergence.cause,
+        "unmatched": divergence.unmatched,
+        "detail": divergence.detail,
+        "may_repeat": divergence.may_repeat,
+        "message": divergence.describe(),
+        "tries": pause.tries,
+        "since_ms": pause.since_ms,
+    }
+
+
+# ---- The durable tasks that submitted or awaited an item ----
+
+
+def add_awaited_by(txn: ReadTxn, item: t.Task | Group, view: TaskView, is_visible: VisibilityCheck) -> int:
+    """Add ``awaited_by`` to an item's view, unless it would be empty, and return the number of rows examined.
+
+    The item's own tasks precede its groups'.
+    """
+    if isinstance(item, t.Task) and not item.flags & (t.HAS_CHILDREN | t.IN_GROUP):
+        return 0
+    row_count = 0
+    found: dict[bytes, None] = {}
+    current: t.Task | Group | None = item
+    while current is not None:
+        prefix = keys.dependent(current.id)
+        for key, mark in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), AWAITERS_SCANNED_MAX):
+            row_count += 1
+            id = key[keys.DEPENDENT_ID]
+            # An empty row is an ordinary dependency, or a wait for an item that no step record refers to.
+            if len(found) == AWAITERS_LISTED_MAX or not (mark or _is_waiting_for(txn, id, current.id)):
+                continue
+            # The rows of a purged task are deleted some time after the task.
+            if txn.get(Table.TASKS, id) is not None and (is_visible is None or is_visible(id)):
+                found[id] = None
+        current = None if current.member is None else group.read(txn, current.member.group)
+    if found:
+        view["awaited_by"] = list(found)
+    return row_count
+
+
+def _is_waiting_for(txn: ReadTxn, task_id: bytes, id: bytes) -> bool:
+    suspension = suspension_record.read(txn, task_id)
+    return suspension is not None and id in suspension.ids

@@ -27,7 +27,7 @@ from tq.statemachine.commands import SubmitParts
 from tq.statemachine.stored_text import BrokerError
 from tq.statemachine.tasks import cancel
 from tq.statemachine.tasks import task as t
-from tq.statemachine.tasks.id_resolution import with_resolved_parents
+from tq.statemachine.tasks.submitted_dependencies import with_resolved_parents
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import load, must_load, save, to_final
 from tq.statemachine.views import queries
@@ -35,7 +35,7 @@ from tq.statemachine.workflows import cancel_request, delegation, group, parked_
 from tq.statemachine.workflows.dependencies import resume
 from tq.statemachine.workflows.plans import Plan, StoredRequest
 from tq.statemachine.workflows.records import Cancellation, Workflow
-from tq.statemachine.workflows.repeated_requests import submitted_id
+from tq.statemachine.workflows.submit_parts import submitted_id
 from tq.store import keys
 from tq.store.tables import Table
 

@@ -18,7 +18,8 @@ from tq.model.workflow_parts import PlanRequest, WorkflowBatch
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import PlanStore, SubmitGroups, SubmitParts
 from tq.statemachine.tasks import submit
-from tq.statemachine.workflows import parked_work, plan_creation, plans, repeated_requests, submit_parts
+from tq.statemachine.workflows import parked_work, plan_creation, plans, submit_parts
+from tq.statemachine.workflows import submit_parts as repeated_requests
 from tq.statemachine.workflows.plans import Plan, StoredRequest
 from tq.store import keys
 from tq.store.tables import Table
@@ -73,7 +74,9 @@ def _preview(ctx: ApplyContext, plan: Plan, command: PlanStore) -> tuple[list[An
         return plan.stored > 0 and plans.resolve(ctx.txn, plan.id, id) is not None
 
     specs, groups = plan_creation.resolve_aliases(ctx, plan, command.specs, command.groups)
-    if (items := repeated_requests.find_items(ctx.txn, plan.workflow, SubmitParts(specs, groups=groups))) is not None:
+    if (
+        items := repeated_requests.find_repeated_items(ctx.txn, plan.workflow, SubmitParts(specs, groups=groups))
+    ) is not None:
         return items[: len(specs)], items[len(specs) :], {}
     # A group that an earlier request creates is validated as a new one, under a name that matches no other group.
     groups = [

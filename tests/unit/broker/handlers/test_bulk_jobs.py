@@ -118,7 +118,7 @@ def test_restricted_key_sees_only_jobs_of_its_queues() -> None:
 
 def test_dry_run_omits_a_task_that_is_purged_while_it_counts(rig, monkeypatch):
     peer = rig.connect()
-    monkeypatch.setattr("tq.statemachine.views.dry_run.ENDED_PAGE", 1)
+    monkeypatch.setattr("tq.statemachine.views.job_views.ENDED_PAGE", 1)
     ids = [task_id(n) for n in range(100)]
     peer.submit(*[task(n) for n in range(100)])
     peer.call(m.CancelTask, ids, 0)

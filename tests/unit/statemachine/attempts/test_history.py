@@ -11,8 +11,8 @@ from tq import limits
 from tq.model.enums import Outcome, ReportOutcome
 from tq.statemachine import commands as c
 from tq.statemachine.attempts import history
-from tq.statemachine.attempts.error_text import TRUNCATION_MARK, pack_error, unpack_error
-from tq.statemachine.attempts.error_text import truncate_error as cut_error
+from tq.statemachine.attempts.history import TRUNCATION_MARK, pack_error, unpack_error
+from tq.statemachine.attempts.history import truncate_error as cut_error
 from tq.store.tables import Table
 
 

@@ -12,7 +12,7 @@ from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.commands.named_limits import SUBMITTER
 from tq.statemachine.limits import limit_changes
-from tq.statemachine.views.declaration_notes import scan_notes
+from tq.statemachine.views.notes import scan_declaration_notes
 
 
 class Cluster(Driver):
@@ -49,7 +49,7 @@ class Cluster(Driver):
         return set(self.machine.hooks.by_type["echo"])
 
     def notes(self, *patterns):
-        found = scan_notes(self.machine, self.txn, QueueScope(patterns or ("*",)), self.now_ms)
+        found = scan_declaration_notes(self.machine, self.txn, QueueScope(patterns or ("*",)), self.now_ms)
         return {note["kind"] for note in found if note}
 
 

@@ -14,8 +14,8 @@ from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.tasks import bulk_jobs
 from tq.statemachine.views import queries
-from tq.statemachine.views.dry_run import dry_run
 from tq.statemachine.views.filters import Filter
+from tq.statemachine.views.job_views import dry_run
 from tq.store.tables import Table
 
 ALL: list[object] = [None] * 5

@@ -10,8 +10,8 @@ from tq.model.enums import JOB_CANCEL, JOB_PURGE, PART_HISTORY, PART_RESULT
 from tq.model.task_spec import ON_SUCCESS, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.views import queries
-from tq.statemachine.views.dry_run import dry_run
 from tq.statemachine.views.filters import Filter
+from tq.statemachine.views.job_views import dry_run
 from tq.statemachine.views.listing import list_visible_tasks
 
 GROUP = b"g" * 16

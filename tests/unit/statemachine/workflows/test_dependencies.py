@@ -13,7 +13,7 @@ from tq import limits
 from tq.model.enums import SubmitOutcome
 from tq.model.task_spec import ON_DONE, ON_FAILURE, ON_SUCCESS, Spec, encode
 from tq.statemachine.commands import Cancel, DependentsStep, Purge, Retry, Submit
-from tq.statemachine.tasks.batch_order import sort_topologically
+from tq.statemachine.tasks.submitted_dependencies import sort_topologically
 from tq.statemachine.views import queries
 from tq.statemachine.workflows import dependency_edges
 

@@ -16,7 +16,7 @@ from tq.statemachine import format_version, key_values
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.commands import Command, DependentsStep, FormatUpgrade, JobStep, KeyValuesExpire
 from tq.statemachine.views import queries
-from tq.statemachine.views.job_slices import slice_limit
+from tq.statemachine.views.job_views import slice_limit
 from tq.store.txn import ReadTxn
 
 COMMAND_BYTES = 32

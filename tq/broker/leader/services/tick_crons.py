@@ -24,9 +24,8 @@ from tq.broker.replica.replica import Replica
 from tq.errors import Backpressure, InvalidRequest, NotLeader, TqError
 from tq.model import cron
 from tq.statemachine.commands import CronMove, CronTick, Timer
-from tq.statemachine.schedules.crons import MOVED, REJECTED, SKIPPED, Schedule, find, list_due
+from tq.statemachine.schedules.crons import MOVED, REJECTED, SKIPPED, Schedule, find, find_blocking_run, list_due
 from tq.statemachine.views import queries
-from tq.statemachine.views.blocking_runs import find_blocking_run
 from tq.system import Random
 
 COMMAND_BYTES: Final = 512  # Excluding the schedule's task.

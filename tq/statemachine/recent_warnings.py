@@ -1,18 +1,19 @@
-"""Recent submissions that the broker has dropped, or will drop, by a rule that the submitter may have overlooked.
+"""What the state machine has done that a caller may not expect: dropped submissions, and the effects of bulk retries.
 
 Only the broker has all the facts, because an option can also come from a queue's settings or from a worker's published
-options. The record is kept in memory for the log and ``tq doctor``. It is lost at a restart, so no command may depend
-on it.
+options. The records are kept in memory, so they need no log format. They are lost at a restart, and no command may
+depend on them.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from typing import Final, Literal, NamedTuple
 
 DROPS_MAX: Final = 1_000
 
 DropKind = Literal["never_due", "expired"]
+COUNTED_JOBS_MAX: Final = 100
 
 
 class Drop(NamedTuple):
@@ -44,3 +45,15 @@ class DroppedWork:
         self.latest[drop.kind, drop.type] = drop
         if len(self.latest) > DROPS_MAX:
             del self.latest[next(iter(self.latest))]
+
+
+class RetryWarnings:
+    """The counts of each recent bulk retry, by the name of their field in its status."""
+
+    def __init__(self) -> None:
+        self.by_job: dict[bytes, Counter[str]] = {}
+
+    def add(self, job_id: bytes, kind: Literal["shared_keys", "never_due", "early_starts"]) -> None:
+        self.by_job.setdefault(job_id, Counter())[kind] += 1
+        if len(self.by_job) > COUNTED_JOBS_MAX:
+            del self.by_job[next(iter(self.by_job))]

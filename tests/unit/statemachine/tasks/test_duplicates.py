@@ -9,7 +9,7 @@ from tq.statemachine import commands as c
 from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.replay_only import TRACE_HEADERS_FORMAT
 from tq.statemachine.settings import Settings
-from tq.statemachine.tasks.repeats import find_differences
+from tq.statemachine.tasks.duplicates import find_differences
 
 OLD = TRACE_HEADERS_FORMAT - 1
 DUPLICATE, CONFLICT = SubmitOutcome.DUPLICATE, SubmitOutcome.CONFLICT
