@@ -1,4 +1,4 @@
-"""Recognizes duplicate submissions, by their ID, idempotency key or unique key. ``submit.py`` orders the checks.
+"""Recognizes duplicate submissions, by their ID, idempotency key or unique key, in that order.
 
 A *repeat* has the ID or idempotency key of an existing task, and the same content. With other content, it is a
 conflict. After the task's purge, its tombstone (``tombstones.py``) recognizes the repeat.
@@ -23,9 +23,9 @@ from typing import Any, Final
 from uuid import UUID
 
 from tq import limits
-from tq.errors import Conflict, NotFound, TqError
+from tq.errors import Conflict, NotFound, TqError, to_wire
 from tq.model.declared_options import POLICY, explicit_options, without_explicit
-from tq.model.enums import RUN_HEADER
+from tq.model.enums import RUN_HEADER, State, SubmitOutcome
 from tq.model.task_spec import Spec, parse
 from tq.model.trace_headers import as_repeat_of, spec_without_trace
 from tq.statemachine import replay_only, stored_text
@@ -36,13 +36,17 @@ from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import stopping_holders, tombstones
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.retention import as_compared, as_purged, content_hash, submitted_content_hash
+from tq.statemachine.tasks.submitted_dependencies import with_resolved_parents
 from tq.statemachine.tasks.task import UNIQUE_RUNNING, Task, read_task
-from tq.statemachine.workflows import group
+from tq.statemachine.workflows import group, mirrors
 from tq.statemachine.workflows.edge_rows import read_edges
 from tq.statemachine.workflows.inputs import read_inputs
+from tq.statemachine.workflows.submit_groups import GroupSubmission
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
+
+SubmitItem = Any  # ``[outcome, state, task ID, error]``, or 0 for a task that was created and is pending.
 
 _SPEC_MARGIN_BYTES: Final = limits.MIB  # More than any encoding of a spec needs in addition to its payload.
 _UNSET: Final = Spec(b"", "", b"")
@@ -53,6 +57,127 @@ _STOPPING_HOLDERS_MAX: Final = 10
 _HOLDER_ID: Final = slice(16)
 _UNTIL_MS: Final = slice(16, 24)
 _TYPE: Final = slice(24, None)  # Empty before ``KEY_TYPES_FORMAT``.
+
+
+class Accepted:
+    """The tasks and keys that a submitted batch has accepted so far but not yet written to the store."""
+
+    def __init__(self) -> None:
+        self.created: dict[bytes, tuple[Spec, bytes, State]] = {}  # (spec, encoded spec, initial state) by task ID.
+        self.ids_by_idempotency_key: dict[str, bytes] = {}
+        self.ids_by_unique_key: dict[str, bytes] = {}
+        self.originals: dict[bytes, Spec] = {}  # What to compare instead of a task, by its encoding with all options.
+        self.submitted_hashes: dict[bytes, bytes] = {}  # The content hashes of those that were accepted, by ID.
+        self.grouping: GroupSubmission | None = None  # Set if the batch also creates or extends groups.
+
+    def find_state(self, txn: ReadTxn, id: bytes) -> State | None:
+        """Return the state of the task or group with this ID, or None if the ID is unknown.
+
+        The search covers stored items, purged items that left a tombstone, and items that the batch has accepted.
+        """
+        created = self.created.get(id)
+        if created is not None:
+            _spec, _raw, state = created
+            return state
+        raw = txn.get(Table.TASKS, id)
+        if raw is not None:
+            return t.state_of(raw)
+        tombstone = tombstones.find(txn, id)
+        if tombstone is not None:
+            return tombstone.state
+        if self.grouping is not None and self.grouping.is_new(id):
+            # The ID belongs to a group that this batch creates. An unfinished group counts as running.
+            return State.RUNNING
+        return group.state_of(txn, id)
+
+    def as_submitted(self, spec: Spec, raw: bytes) -> Spec:
+        """Return a task without the options that were filled in, but with its resolved dependencies."""
+        original = self.originals.get(raw)
+        return spec if original is None else original._replace(depends_on=spec.depends_on, inputs=spec.inputs)
+
+
+def find_duplicate(ctx: ApplyContext, batch: Accepted, spec: Spec, raw: bytes) -> SubmitItem | None:
+    """Return the response item for a task that is a duplicate or a conflict, or None if the task is new."""
+    idempotent_id = _find_by_idempotency_key(ctx.txn, batch, spec.idempotency_key)
+    state = batch.find_state(ctx.txn, spec.id)
+    if state is not None:
+        if idempotent_id is not None and idempotent_id != spec.id:
+            return _conflict_item(state, spec.id, stored_text.ID_AND_KEY_DIFFER())
+        if _repeats(ctx, batch, spec.id, batch.as_submitted(spec, raw), raw):
+            return [int(SubmitOutcome.DUPLICATE), int(state), spec.id, None]
+        return _conflict_item(state, spec.id, stored_text.ID_TAKEN())
+    if idempotent_id is not None:
+        state = batch.find_state(ctx.txn, idempotent_id)
+        if state is None:
+            raise AssertionError(f"an idempotency key refers to task {idempotent_id.hex()}, which does not exist")
+        if _repeats(ctx, batch, idempotent_id, batch.as_submitted(spec, raw), raw=b""):
+            return [int(SubmitOutcome.DUPLICATE), int(state), idempotent_id, None]
+        return _conflict_item(state, idempotent_id, stored_text.IDEMPOTENCY_KEY_TAKEN())
+    if spec.unique is not None:
+        unique_key, _scope = spec.unique
+        # A key is held either for a fixed time, or while its task is unfinished.
+        timed_holder = find_timed_holder(ctx.txn, unique_key, ctx.time_ms)
+        if timed_holder is not None and (state := batch.find_state(ctx.txn, timed_holder)) is not None:
+            return _held_key_item(ctx, batch, spec, timed_holder, state)
+        holder = _find_unique_holder(ctx.txn, batch, unique_key)
+        if holder is not None:
+            state = batch.find_state(ctx.txn, holder)
+            if state is None:
+                raise AssertionError(f"a unique key is held by task {holder.hex()}, which does not exist")
+            return _held_key_item(ctx, batch, spec, holder, state)
+    return None
+
+
+def _held_key_item(ctx: ApplyContext, batch: Accepted, spec: Spec, holder: bytes, state: State) -> SubmitItem:
+    """Return the response item for a task whose unique key is taken. Only a task of its own type does its work."""
+    if holder in batch.created:
+        other, _raw, _state = batch.created[holder]
+        error = check_type(ctx, spec, holder, other.type)
+    else:
+        error = check_type(ctx, spec, holder)
+    if error is not None:
+        return [int(SubmitOutcome.CONFLICT), int(state), holder, to_wire(error)]
+    return [int(SubmitOutcome.DUPLICATE), int(state), holder, None]
+
+
+def _conflict_item(state: State, id: bytes, message: stored_text.Message) -> SubmitItem:
+    return [int(SubmitOutcome.CONFLICT), int(state), id, to_wire(message.to_error(Conflict))]
+
+
+def _find_by_idempotency_key(txn: ReadTxn, batch: Accepted, key: str | None) -> bytes | None:
+    if key is None:
+        return None
+    return batch.ids_by_idempotency_key.get(key) or txn.get(Table.KEYS, keys.idempotency(key))
+
+
+def _find_unique_holder(txn: ReadTxn, batch: Accepted, key: str) -> bytes | None:
+    prefix = keys.unique_prefix(keys.hash_key(key))
+    held = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1)
+    if not held:
+        return batch.ids_by_unique_key.get(key)
+    row_key, _value = held[0]
+    return row_key[keys.UNIQUE_HOLDER_ID]
+
+
+def _repeats(ctx: ApplyContext, batch: Accepted, id: bytes, spec: Spec, raw: bytes) -> bool:
+    """Return whether ``spec`` repeats the task ``id``, which may be earlier in this batch, stored, or purged."""
+    if id in batch.submitted_hashes:
+        return batch.submitted_hashes[id] == content_hash(as_compared(spec, ctx.state_format))
+    if id in batch.created:
+        accepted, _raw, _state = batch.created[id]
+        return has_same_content(accepted, spec, ctx.state_format)
+    if is_repeat(ctx.txn, id, spec, raw, ctx.state_format):
+        return True
+    if batch.grouping is None or not spec.depends_on or ctx.state_format < replay_only.GROUP_MIRRORS_FORMAT:
+        return False
+    # The task after a shared group is a repeat even if the two submissions list that group's members in other orders.
+    stored = {mirrors.find_original_id(ctx.txn, parent): parent for parent, _condition in read_edges(ctx.txn, id)}
+    originals = {parent: batch.grouping.to_original(parent) for parent, _condition in spec.depends_on}
+    earlier = with_resolved_parents(spec, {parent: stored.get(each, each) for parent, each in originals.items()})
+    return earlier != spec and is_repeat(ctx.txn, id, earlier, b"", ctx.state_format)
+
+
+# ---- Repeats ----
 
 
 def has_same_content(existing: Spec, spec: Spec, state_format: int) -> bool:
