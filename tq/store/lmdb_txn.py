@@ -4,6 +4,9 @@ A corrupt key hides its row, and can misdirect the search for another row. In bo
 the corrupt row. An operation that finds no row, or the end of a range, therefore verifies the rows on both sides. So
 does an insertion, because a new row could separate the corrupt one from the place where later searches end.
 
+Features that are rarely used still look for their rows, so most of those searches end in a few gaps. A verified gap is
+remembered until the next insertion into its table.
+
 Each table has one cursor that lasts as long as the transaction, which is a third faster than the transaction's own
 methods. Scans can share it, because they finish before any other call moves it. The frequent reads test a
 checksum inline, and call ``strip_checksum`` only if it does not match.
@@ -21,13 +24,15 @@ from crc32c import crc32c
 from tq import limits
 from tq.store import lmdb_rows
 from tq.store.lmdb_rows import VALID_CRC, WITHOUT_CHECKSUM, Database, build_order_error, pack_checksum, strip_checksum
-from tq.store.store import BadKey
+from tq.store.store import KEY_BYTES_MAX, BadKey
 from tq.store.tables import Table
 from tq.store.txn import Pair
 
 ROW_OVERHEAD_BYTES: Final = 32  # per change, for the estimate of dirty bytes
 LARGE_ROW_BYTES: Final = 4 * limits.KIB
 LARGE_NEIGHBOURS_MAX: Final = 1_024
+GAPS_MAX: Final = 64  # Per table.
+_END: Final = b"\xff" * (KEY_BYTES_MAX + 1)  # It follows every key.
 
 
 class LmdbTxn:
@@ -35,6 +40,7 @@ class LmdbTxn:
 
     def __init__(self, fail_store: Callable[[lmdb.Error], NoReturn]) -> None:
         self._fail_store = fail_store
+        self._previous_key = b""
         self.has_checksums = False
         # The large rows whose keys were verified, so that frequent searches next to one do not read it every time.
         self._large_neighbours: set[tuple[Table, bytes]] = set()
@@ -52,6 +58,8 @@ class LmdbTxn:
         self._cursors = cursors
         self._gets = [cursor.get for cursor in cursors]
         self._puts = [cursor.put for cursor in cursors]
+        # The sorted bounds of each table's known gaps. The keys in (bounds[2n], bounds[2n + 1]) are absent.
+        self._gaps: list[list[bytes]] = [[] for _ in Table]
         self.has_checksums = lmdb_rows.has_checksums(txn, databases[Table.META])
         self.dirty_bytes = 0
 
@@ -102,12 +110,10 @@ class LmdbTxn:
         """Return the first (key, value) with ``start <= key < stop``, or None."""
         cursor = self._cursors[table]
         try:
-            if self._seek(table, start):
-                key: bytes = cursor.key()
-                if key < stop:
-                    return key, strip_checksum(table, key, cursor.value()) if self.has_checksums else cursor.value()
-                self._verify_neighbour(table)
-            return None
+            if not self._seek_within(table, start, stop):
+                return None
+            key: bytes = cursor.key()
+            return key, strip_checksum(table, key, cursor.value()) if self.has_checksums else cursor.value()
         except lmdb.Error as error:
             self._fail(error, table, start)
 
@@ -119,10 +125,7 @@ class LmdbTxn:
         cursor = self._cursors[table]
         rows: list[Pair] = []
         try:
-            if limit <= 0 or not self._seek(table, start):
-                return rows
-            if stop is not None and cursor.key() >= stop:  # Iterating would copy the value, which may be large.
-                self._verify_neighbour(table)
+            if limit <= 0 or not self._seek_within(table, start, _END if stop is None else stop):
                 return rows
             for pair in cursor.iternext():
                 if stop is not None and pair[0] >= stop:
@@ -183,6 +186,7 @@ class LmdbTxn:
     def put(self, table: Table, key: bytes, value: bytes) -> None:
         """Write a row, and add its size to the estimate of how much the next commit must write."""
         put = self._puts[table]
+        self._gaps[table].clear()
         try:
             if not self.has_checksums:
                 put(key, value)
@@ -197,6 +201,7 @@ class LmdbTxn:
     def put_many(self, table: Table, pairs: Iterable[Pair]) -> None:
         """Write several rows, and add their sizes to the estimate of how much the next commit must write."""
         rows = dict(pairs)
+        self._gaps[table].clear()
         try:
             if not self.has_checksums:
                 self._cursors[table].putmulti(rows.items())
@@ -266,17 +271,33 @@ class LmdbTxn:
         self.dirty_bytes += deleted * ROW_OVERHEAD_BYTES
         return deleted
 
+    def _seek_within(self, table: Table, start: bytes, stop: bytes) -> bool:
+        """Move the cursor to the first row with ``start <= key < stop``, and return whether there is one."""
+        bounds = self._gaps[table]
+        if (position := bisect_left(bounds, start)) & 1 and stop <= bounds[position]:
+            return False
+        following = _END
+        if self._seek(table, start):
+            if self._cursors[table].key() < stop:
+                return True
+            following = self._verify_neighbour(table)
+        if self.has_checksums:
+            self._remember_gap(table, self._previous_key, following)
+        return False
+
     def _seek(self, table: Table, start: bytes) -> bool:
         """Move the cursor to the first row at or after ``start``, and return whether there is one.
 
-        The row before it is verified. The caller must verify the row at the cursor.
+        The row before it is verified, and its key is left in ``_previous_key``. The caller must verify the row at the
+        cursor.
         """
         cursor = self._cursors[table]
         is_found: bool = cursor.set_range(start)
         if not self.has_checksums:
             return is_found
         has_previous = cursor.prev() if is_found else cursor.last()
-        if has_previous and self._verify_neighbour(table) >= start:
+        self._previous_key = self._verify_neighbour(table) if has_previous else b""
+        if has_previous and self._previous_key >= start:
             raise build_order_error(table)
         if is_found and not ((cursor.next() if has_previous else cursor.first()) and cursor.key() >= start):
             raise build_order_error(table)
@@ -310,18 +331,31 @@ class LmdbTxn:
                     break
                 previous, expected = key, next(remaining, None)
 
-    def _verify_gap(self, table: Table, key: bytes) -> bytes | None:
-        """Verify the rows around a key that was not found. Return the next key, or None at the end of the table."""
+    def _verify_gap(self, table: Table, key: bytes) -> bytes:
+        """Verify the rows around a key that was not found. Return a higher key, below which the gap continues."""
+        bounds = self._gaps[table]
+        if (position := bisect_left(bounds, key)) & 1 and key < bounds[position]:
+            return bounds[position]
         cursor = self._cursors[table]
-        following = self._verify_neighbour(table) if cursor.set_range(key) else None
-        has_previous = cursor.last() if following is None else cursor.prev()
-        if (has_previous and self._verify_neighbour(table) >= key) or (following is not None and following <= key):
+        following = self._verify_neighbour(table) if cursor.set_range(key) else _END
+        has_previous = cursor.last() if following is _END else cursor.prev()
+        previous = self._verify_neighbour(table) if has_previous else b""
+        if (has_previous and previous >= key) or (following is not _END and following <= key):
             raise build_order_error(table)
+        self._remember_gap(table, previous, following)
         return following
+
+    def _remember_gap(self, table: Table, low: bytes, high: bytes) -> None:
+        """Record that two keys are adjacent. After deletions, this gap can contain known ones, which it replaces."""
+        bounds = self._gaps[table]
+        if len(bounds) >= 2 * GAPS_MAX:
+            bounds.clear()
+        start, stop = bisect_left(bounds, low), bisect_right(bounds, high)
+        bounds[start + (start & 1) : stop - (stop & 1)] = low, high  # An odd position is the bound of an adjacent gap.
 
     def _verify_absent(self, table: Table, keys: list[bytes]) -> None:
         """Verify the gaps of keys that were not found. New task IDs ascend, so they usually share one gap."""
         keys.sort()
         position = 0
-        while position < len(keys) and (following := self._verify_gap(table, keys[position])) is not None:
-            position = bisect_left(keys, following, position)
+        while position < len(keys):
+            position = bisect_left(keys, self._verify_gap(table, keys[position]), position + 1)

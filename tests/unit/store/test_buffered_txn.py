@@ -11,7 +11,7 @@ import pytest
 
 from tq import limits, portability
 from tq.sim.clock import VirtualClock
-from tq.store import buffered_txn
+from tq.store import buffered_txn, lmdb_txn
 from tq.store.buffered_txn import BufferedTxn
 from tq.store.lmdb_store import LmdbStore
 from tq.store.memory import MemoryStore
@@ -94,3 +94,15 @@ def test_full_map_fails_the_write_instead_of_a_later_read(tmp_path: Path, monkey
     store = LmdbStore.open(RealDisk(str(tmp_path)), "store", VirtualClock(), map_bytes=limits.MIB, maps_free_space=True)
     with closing(store), pytest.raises(StoreFull):
         store.txn.put(TASKS, b"large", bytes(limits.MIB))
+
+
+@pytest.mark.parametrize("gaps_max", [2, 64])
+def test_remembered_gaps_do_not_change_results(gaps_max: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lmdb_txn, "GAPS_MAX", gaps_max)
+    rng, direct = random.Random(1), MemoryStore().txn
+    with closing(LmdbStore.open(RealDisk(str(tmp_path)), "store", VirtualClock(), maps_free_space=False)) as store:
+        for _ in range(20_000):
+            name, *arguments = choose_call(rng, 60)
+            if name.startswith(("put", "delete")) and rng.random() < 0.8:  # Let the reads find many gaps first.
+                continue
+            assert getattr(store.txn, name)(KEYS, *arguments) == getattr(direct, name)(KEYS, *arguments)
