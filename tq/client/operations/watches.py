@@ -12,12 +12,12 @@ from typing import Final, NamedTuple
 from tq import limits
 from tq.client.effects import Operation, bind_request
 from tq.client.operations.base import BaseOperations
+from tq.client.shared_wait import PARTS_OUTCOME
 from tq.errors import Backpressure, BrokerUnavailable, NotFound, Unsupported
-from tq.model.enums import FINAL_STATE_NAMES, PART_HISTORY, PART_RESULT
+from tq.model.enums import FINAL_STATE_NAMES
 from tq.model.views import TaskView
 from tq.protocol import messages as m
 
-PARTS_OUTCOME: Final = PART_RESULT | PART_HISTORY
 POLL_MS: Final = 250
 """The longest pause between two reads of all states, if the broker cannot keep a watch."""
 
