@@ -12,7 +12,7 @@ import pytest
 from tests.repo.files import ROOT
 from tq.bench.processes import TQ_COMMAND, Sandbox
 
-PAGE = "docs/reference/process.md"
+PAGE = "docs/reference/workers.md"
 PROBE = "tests.repo.probes.footprint"
 COMMAND = [sys.executable, "-m", PROBE]
 ENVIRONMENT = {"PYTHON_THREAD_INHERIT_CONTEXT": "1"}
@@ -21,7 +21,7 @@ TIMEOUT_S = 120
 
 def assert_listed(replaced: list[str], *headings: str) -> None:
     """Require each name in the first column of a table under one of the headings."""
-    sections = dict(section.split("\n", 1) for section in (ROOT / PAGE).read_text("utf-8").split("\n## ")[1:])
+    sections = dict(section.split("\n", 1) for section in (ROOT / PAGE).read_text("utf-8").split("\n### ")[1:])
     cells = [cell for heading in headings for cell in re.findall(r"^\| (.+?) \|", sections[heading], re.MULTILINE)]
     patterns = re.findall(r"`(.+?)`", " ".join(cells))
     unlisted = [name for name in replaced if not any(fnmatchcase(name, pattern) for pattern in patterns)]

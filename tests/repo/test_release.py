@@ -13,7 +13,7 @@ from tq.protocol.messages import PROTOCOL_VERSION
 from tq.statemachine.log_formats import FORMAT
 from tq.store.store import STORE_FORMAT
 
-POLICY = CHANGELOG.with_name("compatibility.md")
+POLICY = CHANGELOG.with_name("upgrading.md")
 NOTES = "## 0.2.0 - 2026-12-22\n"
 
 

@@ -99,7 +99,7 @@ def with_key(url: str, role: str) -> str:
     """Return a tq URL with a restricted API key of this role. Any other URL is returned unchanged."""
     if not url.startswith("tq://"):
         return url
-    reference = (ROOT / "docs" / "reference" / "celery.md").read_text(encoding="utf-8")
+    reference = (ROOT / "docs" / "integrations" / "celery.md").read_text(encoding="utf-8")
     patterns = [name for name in re.findall(r"--queue '([^']+)'", reference) if not name.startswith("shop")]
     with Client(address := url.removeprefix("tq://")) as admin:
         return f"tq://:{admin.create_key(role, role, queues=[*OWN_NAMES, *patterns]).key}@{address}"

@@ -80,7 +80,8 @@ class Site:
 def site(request: pytest.FixtureRequest) -> Iterator[Site]:
     workers = request.param
     with postgresql() as server, Sandbox("tq-test-") as sandbox:
-        (recipe,) = (text for _, text in blocks(ROOT / "docs/reference/django.md") if text.startswith("# tenancy.py"))
+        page = blocks(ROOT / "docs/integrations/django.md")
+        (recipe,) = (text for _, text in page if text.startswith("# tenancy.py"))
         (sandbox.folder / "tenancy.py").write_text(recipe)
         broker = sandbox.broker()
         broker.start_ready()

@@ -79,16 +79,16 @@ WAIT_RESULT = ("result", "raised", "returned")
 RULES = [
     Rule("crash*|codec:failing-once", Repeats(), "start/guarantees.md#exactly-once-effects"),
     Rule("step* uncaught-timeout:*|retry:after-cancel", Repeats(), "durable/steps.md#the-replay-guarantee"),
-    Rule("step:failing retry:*", Repeats(), "reference/step-errors.md#step-errors"),
-    Rule(f"step* {CANCELS_STEP} retry:*", Repeats(), "reference/step-errors.md#step-errors"),
+    Rule("step:failing retry:*", Repeats(), "reference/durable.md#step-errors"),
+    Rule(f"step* {CANCELS_STEP} retry:*", Repeats(), "reference/durable.md#step-errors"),
     Rule(f"{AUTOMATIC_ID} crash* deploy:new-defaults", RepeatsWithNewKey(), "reference/durable.md#edge-cases-of-steps"),
     Rule("timeout:*", StopsEarly(), "reference/durable.md#order-of-outcomes"),
     Rule("cancel", StopsEarly(), "reference/lifecycle.md#cancellation"),
-    Rule("*stream* child-process|embedded:*", StopsEarly(), "durable/task-output.md#rules-for-partial-results"),
+    Rule("*stream* child-process|embedded:*", StopsEarly(), "reference/tasks.md#rules-for-partial-results"),
     Rule("await:shared-promise", Shared(), "durable/waits.md#promises-and-approvals"),
     Rule("pause:*", Pauses(), "durable/deploying.md#deploying-changes-to-durable-tasks"),
-    Rule("pause-on:*", Pauses(), "reference/deploys.md#rules-for-pause_on"),
-    Rule("codec:failing-once", Pauses(), "durable/waits.md#undecodable-values"),
+    Rule("pause-on:*", Pauses(), "reference/declarations.md#rules-for-pause_on"),
+    Rule("codec:failing-once", Pauses(), "reference/waits.md#undecodable-values"),
     Rule("key:id crash*", Differs(("handle.outcome",)), "reference/tasks.md#handles-and-errors"),
     Rule(
         f"{DEDUPLICATED} crash* deploy:new-defaults",
@@ -100,16 +100,16 @@ RULES = [
         Differs(("handle.outcome", "same task")),
         "reference/lifecycle.md#unique-keys",
     ),
-    Rule("value:recorded plain-task", Differs(("value unchanged",)), "durable/task-output.md#rules-for-stored-values"),
+    Rule("value:recorded plain-task", Differs(("value unchanged",)), "reference/tasks.md#rules-for-stored-values"),
     Rule(
         "value:recorded unchecked-history",
         Differs(("value unchanged",)),
-        "durable/task-output.md#rules-for-stored-values",
+        "reference/tasks.md#rules-for-stored-values",
     ),
     Rule("now plain-task", Differs(("now",)), "durable/waits.md#the-current-time"),
     Rule("now unchecked-history", Differs(("now",)), "durable/waits.md#the-current-time"),
     Rule("patched pause:run-new", Differs(("patched",)), "durable/deploying.md#versioning"),
-    Rule("patched branches:threads crash*", Differs(("patched",)), "reference/deploys.md#other-changes"),
+    Rule("patched branches:threads crash*", Differs(("patched",)), "reference/declarations.md#changing-a-durable-task"),
     Rule(f"outbox {DEDUPLICATED}", Differs(OUTBOX_HANDLE), "integrations/outbox.md#delivery"),
     Rule("outbox key:idempotency", Differs(WAIT_RESULT), "integrations/outbox.md#delivery"),
     Rule(
@@ -129,10 +129,12 @@ RULES = [
     ),
     Rule("outbox await:*", Rejected(("wait", "outbox")), "integrations/outbox.md#durable-tasks"),
     Rule("outbox signal:send*", Rejected(("signal", "outbox")), "integrations/outbox.md#durable-tasks"),
-    Rule("value:* second-app", Rejected(("value", "another app")), "durable/task-output.md#rules-for-stored-values"),
+    Rule("value:* second-app", Rejected(("value", "another app")), "reference/tasks.md#rules-for-stored-values"),
     Rule("step:compensated retry:*", Rejected(("retr", "compensat")), "durable/long-running.md#compensation-sagas"),
-    Rule("timeout:*-now pause:use-recorded|pause:run-new", Excluded(), "reference/deploys.md#rules-for-paused-tasks"),
-    Rule("timeout:durable-sleep pause:use-recorded", Excluded(), "reference/deploys.md#rules-for-paused-tasks"),
+    Rule(
+        "timeout:*-now pause:use-recorded|pause:run-new", Excluded(), "reference/declarations.md#rules-for-paused-tasks"
+    ),
+    Rule("timeout:durable-sleep pause:use-recorded", Excluded(), "reference/declarations.md#rules-for-paused-tasks"),
 ]
 
 

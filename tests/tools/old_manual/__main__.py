@@ -22,6 +22,12 @@ from tests.tools.old_manual.example_tests import EXAMPLE_TESTS
 from tq.revision import revision
 
 COMMIT = "a8406f34"
+MOVED_PAGES = {
+    "docs/integrations/celery.md": ("docs/integrations/celery.md", "docs/reference/celery.md"),
+    "docs/integrations/django.md": ("docs/integrations/django.md", "docs/reference/django.md"),
+    "docs/integrations/web-ui.md": ("docs/guides/web-ui.md",),
+}
+"""The old pages whose examples the tests now read from another path, by that path."""
 
 
 def copy_with_old_manual(directory: Path) -> None:
@@ -35,6 +41,8 @@ def copy_with_old_manual(directory: Path) -> None:
     shutil.rmtree(directory / "docs" / "examples")
     for name in ("docs", "README.md"):
         unpack(directory, COMMIT, name)
+    for page, old_pages in MOVED_PAGES.items():
+        (directory / page).write_text("\n".join((directory / old).read_text("utf-8") for old in old_pages), "utf-8")
 
 
 @contextmanager

@@ -24,7 +24,7 @@ _CONSEQUENCE: Final = (
 )
 _HINT: Final = (
     f'List "{_APP}" only in SHARED_APPS. Existing tenants keep their tables, so move their rows to the public schema '
-    'and drop the tables, as the manual\'s page "Django reference" shows under "django-tenants". If you run a relay '
+    'and drop the tables, as the manual\'s page "Django" shows under "django-tenants". If you run a relay '
     'for each schema, add "tq.W001" to SILENCED_SYSTEM_CHECKS instead.'
 )
 

@@ -16,7 +16,9 @@ from tests.integration.cluster.processes import ROOT
 WAIT_S = 120
 GUIDE = ROOT / "docs" / "guides" / "embedded.md"
 OPERATIONS_PAGE = ROOT / "docs" / "operations" / "embedded.md"
-GUIDE_FILES = {name[1]: text for _language, text in blocks(GUIDE) if (name := FILE_NAME.match(text))}
+GUIDE_FILES = {
+    name[1]: text for _language, text in blocks(GUIDE) + blocks(OPERATIONS_PAGE) if (name := FILE_NAME.match(text))
+}
 
 
 def until(condition: Callable[[], object]) -> None:

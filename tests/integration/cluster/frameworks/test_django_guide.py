@@ -114,7 +114,7 @@ def terminal(sandbox: Sandbox) -> Iterator[Terminal]:
 
 @pytest.mark.timeout(900)
 def test_guide_works_and_its_shop_sends_each_receipt_once(terminal: Terminal) -> None:
-    for block in blocks(ROOT / "docs/integrations/django.md") + blocks(ROOT / "docs/reference/django.md"):
+    for block in blocks(ROOT / "docs/integrations/django.md"):
         terminal.follow(*block)
     eventually("the receipt is sent", lambda: 1 in terminal.count_receipts(), terminal.running["dev"], WAIT_S)
     terminal.running["web"].stop()

@@ -9,7 +9,11 @@ import pytest
 from tests.integration.cluster.pages import blocks, follow
 from tests.integration.cluster.processes import ROOT, Sandbox
 
-PAGES = [*sorted((ROOT / "docs" / "durable").glob("*.md")), ROOT / "docs" / "integrations" / "pydantic-ai.md"]
+PAGES = [
+    *sorted((ROOT / "docs" / "durable").glob("*.md")),
+    ROOT / "docs" / "recipes" / "durable-patterns.md",
+    ROOT / "docs" / "integrations" / "pydantic-ai.md",
+]
 
 
 @pytest.mark.timeout(300)

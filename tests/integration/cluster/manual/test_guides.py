@@ -11,16 +11,17 @@ from tests.integration.cluster.processes import ROOT, Sandbox
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    "page", ["start/production", "operations/monitoring", "operations/logging", "integrations/celery"]
-)
+@pytest.mark.parametrize("page", ["start/production", "operations/monitoring", "operations/logging"])
 def test_examples_work(sandbox: Sandbox, page: str) -> None:
     follow(sandbox, ROOT / "docs" / f"{page}.md")
 
 
 @pytest.mark.timeout(300)
-def test_celery_compatible_api_example_works(sandbox: Sandbox) -> None:
-    _key_command, *example = blocks(ROOT / "docs" / "reference" / "celery.md")
+@pytest.mark.parametrize("part", ["migration", "compatible API"])
+def test_celery_examples_work(sandbox: Sandbox, part: str) -> None:
+    page = blocks(ROOT / "docs" / "integrations" / "celery.md")
+    key_command = [language for language, _text in page].index("sh")  # tests/integration/celery_guide uses this one.
+    example = page[:key_command] if part == "migration" else page[key_command + 1 :]
     assert example
     reader = Reader(sandbox)
     for block in example:

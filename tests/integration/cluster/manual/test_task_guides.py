@@ -21,6 +21,7 @@ from tests.integration.cluster.processes import ROOT, Sandbox
         "guides/limits",
         "reference/limits",
         "guides/workflows",
+        "reference/workflows",
         "recipes/imports",
         "recipes/pipelines",
         "recipes/request-ids",

@@ -38,7 +38,7 @@ GUIDES_BLOCK = 'with self.settings(TASKS={"default": backend}), app.embedded(con
 )
 def test_view_works_and_warns_once_about_the_real_queue(tmp_path, block, opens_real_queue):
     (tmp_path / "settings.py").write_text(SETTINGS)
-    for _language, text in blocks(ROOT / "docs/guides/web-ui.md"):
+    for _language, text in blocks(ROOT / "docs/integrations/web-ui.md"):
         (tmp_path / FILE_NAME.match(text)[1]).write_text(text.replace(GUIDES_BLOCK, block))
     command = [sys.executable, "-W", "error::RuntimeWarning", "-m", "django", "test", "test_ui", "--settings=settings"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S, check=False)

@@ -99,7 +99,7 @@ def test_only_staff_can_cancel_a_task(
     sandbox: Sandbox, shared_broker: Broker, client: Client, source: str, server: str, name: str
 ) -> None:
     files = {"accounts.py": ACCOUNTS, "host.py": source, "tasks.py": "import tq\napp = tq.App()"}
-    for _language, text in blocks(ROOT / "docs/guides/web-ui.md"):
+    for _language, text in blocks(ROOT / "docs/integrations/web-ui.md"):
         files[FILE_NAME.match(text)[1]] = text.replace('WebUI(app, "/tq"', 'WebUI(app, "/shop/tq"')
     for file, text in files.items():
         (sandbox.folder / file).write_text(text)
