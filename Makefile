@@ -161,14 +161,14 @@ bench-sweep: $(INSTALLED)  ## compare each feature's cost with the previous rele
 	$(BIN)/python -m tests.tools.sweep --nodes $(NODES) $(if $(SYNC_MS),--sync-ms $(SYNC_MS)) \
 		$(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(ONLY),--only "$(ONLY)")
 
-bench-docs: $(INSTALLED)  ## measure tq, and update the figures in the manual and the README [PART=capacity, steady or targets] [ROUNDS=5]
+bench-docs: $(INSTALLED)  ## measure tq, and update the performance page and the README [PART=capacity or steady] [ROUNDS=5]
 	$(BIN)/python -m tests.tools.performance $(PART) $(if $(ROUNDS),--rounds $(ROUNDS))
 
-bench-peers:  ## compare tq with other systems and update the documentation [PART=backlog, loopback, zones, tasks, asyncio, workflows, steps, embedded, map, startup or calls] [ROUNDS=5]; needs redis-server, rabbitmq-server, cc, PostgreSQL, npm
+bench-peers:  ## compare tq with other systems and update the performance page [PART=tasks, backlog, loopback, startup or embedded; see docs/internals/benchmarks.md for others] [ROUNDS=5]; needs redis-server, rabbitmq-server
 	@$(MAKE) --no-print-directory install VENV=$(PEERS) PYTHON="$$($(PYTHON) tests/tools/peers/python.py)"
 	$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement tests/tools/peers/requirements.txt
-	$(if $(filter asyncio,$(or $(PART),asyncio)),$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --no-warn-conflicts --upgrade --target $(PEERS)/asyncio --requirement tests/tools/peers/coroutines/requirements.txt)
-	$(if $(filter steps,$(or $(PART),steps)),npm install --silent --ignore-scripts --prefix $(PEERS)/npm @restatedev/restate-server-linux-x64)
+	$(if $(filter asyncio,$(PART)),$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --no-warn-conflicts --upgrade --target $(PEERS)/asyncio --requirement tests/tools/peers/coroutines/requirements.txt)
+	$(if $(filter steps,$(PART)),npm install --silent --ignore-scripts --prefix $(PEERS)/npm @restatedev/restate-server-linux-x64)
 	$(PEERS)/bin/python -m tests.tools.peers $(PART) $(if $(ROUNDS),--rounds $(ROUNDS)) --publish
 
 ## Regenerate files

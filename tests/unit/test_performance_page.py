@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from math import inf
 
 import attrs
 import pytest
 
-from tests.tools.peers.common import PERFORMANCE_PAGE
-from tests.tools.performance import readme, targets
+from tests.tools.peers.common import PERFORMANCE_PAGE, PUBLISHED
+from tests.tools.performance import readme
 from tests.tools.performance.capacity import Curve, confirm, find_sustained_rate
 from tests.tools.performance.common import format_spread
 from tq.bench.capacity import Point
-from tq.bench.measurements import Measurement
 
 
 def build_curve(start_p99_ms: dict[int, list[float]]) -> Curve:
@@ -79,17 +79,6 @@ def test_round_that_fell_behind_stays_in_the_range() -> None:
     assert format_spread([inf, 120, 300]) == "300 (120–∞)"
 
 
-def test_each_target_is_listed_beside_its_result():
-    one_node = [
-        Measurement("S4", "Latency, p50", 2, "ms", None, "lower"),
-        Measurement("S4", "p99", 600, "ms", 500, "lower"),
-    ]
-    three_nodes = [
-        Measurement("tenants", "Throughput", 950, "/s", None, "higher", without=1_000),
-        Measurement("tenants", "… ÷ baseline", 0.95, "", 0.9, "higher"),
-    ]
-    _heading, _rule, *rows = targets.format_table({1: one_node, 3: three_nodes})
-    assert rows == [
-        "| S4 | 1 | Latency, p99 | 600 ms | ≤ 500 ms | **Missed** |",
-        "| tenants | 3 | Throughput ÷ baseline | 0.95 | ≥ 0.90 | Met |",
-    ]
+def test_page_has_exactly_the_tables_that_the_tools_write() -> None:
+    marked = re.findall(r"<!-- (.+): begin \(written by make", PERFORMANCE_PAGE.read_text("utf-8"))
+    assert sorted(marked) == sorted(["summary", "steady", *PUBLISHED.values()])

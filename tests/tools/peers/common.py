@@ -11,7 +11,14 @@ from tq.bench.processes import Process, ProcessFailed, Sandbox, start_all
 
 ROOT = Path(__file__).resolve().parents[3]
 PERFORMANCE_PAGE = ROOT / "docs" / "reference" / "performance.md"
-BENCHMARKS_PAGE = ROOT / "docs" / "internals" / "benchmarks.md"
+PUBLISHED = {
+    "tasks": "peers",
+    "backlog": "backlog on three nodes",
+    "loopback": "clusters on loopback",
+    "startup": "startup",
+    "embedded": "embedded peers",
+}
+"""The name of each published comparison's markers on the performance page."""
 SILENT_SECONDS_MAX = 30.0
 QUIET_SECONDS = 0.2
 

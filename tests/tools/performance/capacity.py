@@ -11,7 +11,6 @@ from tests.tools.peers.rounds import format_heading, format_row
 from tests.tools.performance.common import CLUSTERS, SECONDS, format_spread
 from tq.bench.capacity import Point, measure_rate
 from tq.bench.measurements import format_figure
-from tq.version import VERSION
 
 RATES = (1_000, 2_000, 3_000, 5_000, 7_000, 10_000, 14_000, 20_000)
 CONFIRMATION_SECONDS = 60.0
@@ -66,21 +65,12 @@ def measure_with_retention(name: str, rate: int) -> Point:
     return point
 
 
-def format_summary(curves: Curves, confirmed: dict[str, Point]) -> Iterator[str]:
-    columns = [_summarize(curve, confirmed[name]) for name, curve in curves.items()]
-    yield from format_heading([f"Single submissions in tq {VERSION}", *curves])
-    for label in columns[0]:
-        yield format_row([label, *(column[label] for column in columns)])
-
-
-def _summarize(curve: Curve, confirmed: Point) -> dict[str, str]:
-    started = [[point.started_per_second for point in points] for points in curve.values()]
-    return {
-        "Sustained rate (tasks/s)": f"{confirmed.rate:,}",
-        "Start latency at that rate, p50 (ms)": format_figure(confirmed.start_p50_ms),
-        "Start latency at that rate, p99 (ms)": format_figure(confirmed.start_p99_ms),
-        "Peak rate (tasks started/s): median (range)": format_spread(max(started, key=statistics.median)),
-    }
+def format_summary(confirmed: dict[str, Point]) -> Iterator[str]:
+    points = confirmed.values()
+    yield from format_heading(["Single submissions", *confirmed])
+    yield format_row(["Sustained rate (tasks/s)", *(f"{point.rate:,}" for point in points)])
+    yield format_row(["Start latency at that rate, p50 (ms)", *(format_figure(point.start_p50_ms) for point in points)])
+    yield format_row(["Start latency at that rate, p99 (ms)", *(format_figure(point.start_p99_ms) for point in points)])
 
 
 def format_curves(curves: Curves) -> Iterator[str]:

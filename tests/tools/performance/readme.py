@@ -50,14 +50,12 @@ def format_table(page: str) -> Iterator[str]:
     for comparison in COMPARISONS:
         yield format_row([comparison.label, *(compare(page, comparison, name) for name in CLUSTERS)])
     yield ""
-    versions, processors = " and ".join(list_measured_versions(page)), " and ".join(list_processors(page))
-    yield f"These figures were measured with tq {versions}, on two cores of {processors}."
+    yield f"These figures were measured on two cores of {' and '.join(list_processors(page))}."
 
 
 def list_processors(page: str) -> list[str]:
-    """Return the processors behind the README's figures. The summary has no footer, and shares that of the curve."""
-    sections = SECTIONS - {"summary"} | {"capacity"}
-    return sorted({name for section in sections for name in PROCESSOR.findall(read_section(page, section))})
+    """Return the processors behind the README's figures."""
+    return sorted({name for section in SECTIONS for name in PROCESSOR.findall(read_section(page, section))})
 
 
 def list_measured_versions(page: str) -> list[str]:

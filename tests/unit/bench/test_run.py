@@ -137,7 +137,7 @@ def test_error_lists_the_markers_that_a_page_needs(tmp_path: Path, capsys: pytes
 
 def test_documentation_has_the_markers() -> None:
     docs = Path(__file__).resolve().parents[3] / "docs"
-    assert report.has_markers(docs / "internals" / "benchmarks.md", scenario="features")
+    assert report.has_markers(docs / "reference" / "performance.md", scenario="features")
 
 
 def test_seconds_option_sets_the_load_durations(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""Measures each embedded queue's speed and cost to its host. docs/internals/benchmarks.md has the setup and targets.
+"""Measures each embedded queue's speed and cost to its host. docs/internals/benchmarks.md has the setup.
 
 - **Idle memory** is the proportional set size (PSS) of all processes, a second after one task, minus that of the
   application without a queue.
