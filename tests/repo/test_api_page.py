@@ -1,4 +1,4 @@
-"""docs/reference/api/ has an entry for every public name, and every entry has a docstring for the site to display."""
+"""docs/reference/api/ has an entry for every name that users call, with a docstring for the site to display."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pkgutil import resolve_name
 import pytest
 
 import tq
-from tests.tools.docs.api_reference import ENTRY, GUIDES, PAGES, update, update_tables
+from tests.tools.docs.api_reference import ENTRY, GUIDES, INTERNAL, PAGES, update, update_tables
 from tq import testing
 from tq.app.options import DECLARATION_OPTIONS, SUBMISSION_OPTIONS, Options, TaskOptions
 
@@ -42,12 +42,23 @@ def test_options_can_be_read_as_markdown(name: str, option: str) -> None:
     assert f"\n| `{option}` | " in update(f"## `{name}`\n")
 
 
-def test_internal_members_are_hidden() -> None:
-    assert "reset_after_fork" not in update("## `tq.App`\n")
+@pytest.mark.parametrize(
+    ("name", "hidden"),
+    [("tq.App", "reset_after_fork"), ("tq.App", "publish_options"), ("tq.Client", "Client.plan_nodes")],
+)
+def test_internal_names_are_hidden(name: str, hidden: str) -> None:
+    assert hidden not in update(f"## `{name}`\n")
+
+
+def test_hidden_plumbing_still_exists() -> None:
+    """The reference omits these names, but the compatibility policy covers them."""
+    for name in INTERNAL["plumbing"]:
+        resolve_name(f"tq:{name}")
 
 
 def test_every_public_name_has_one_entry() -> None:
-    assert {entry for entry in ENTRIES if entry.count(".") == 1} == {f"tq.{name}" for name in dir(tq)}
+    names = set(dir(tq)) - set(INTERNAL["plumbing"])
+    assert {entry for entry in ENTRIES if entry.count(".") == 1} == {f"tq.{name}" for name in names}
     assert {f"tq.testing.{name}" for name in testing.__all__} <= set(ENTRIES)
     assert len(ENTRIES) == len(set(ENTRIES))
 
