@@ -11,7 +11,7 @@ import pytest
 import tq
 from tests.tools.docs.api_reference import ENTRY, GUIDES, INTERNAL, PAGES, update, update_tables
 from tq import testing
-from tq.app.options import DECLARATION_OPTIONS, SUBMISSION_OPTIONS, Options, TaskOptions
+from tq.calls.options import DECLARATION_OPTIONS, SUBMISSION_OPTIONS, Options, TaskOptions
 
 ENTRIES = [entry for page in PAGES for entry in ENTRY.findall(page.read_text("utf-8"))]
 

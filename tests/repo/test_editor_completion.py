@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import tq
 from tests.repo.sources import FILES, ROOT
-from tq.worker.attempts.info import AttemptInfo
+from tq.attempt.info import AttemptInfo
 
 HIDDEN_MIXINS = "tq/worker/attempts/old_names.py"
 

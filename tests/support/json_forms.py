@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tq import JsonCodec
-from tq.app.serialization.json_options import JsonOptions
+from tq.serialization.json_options import JsonOptions
 
 
 def json_codec(*, store_defaults: bool = False, tag_unions: bool = False) -> JsonCodec:

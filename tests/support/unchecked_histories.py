@@ -7,9 +7,9 @@ from contextlib import contextmanager
 
 import pytest
 
+from tq.durable.history.rules import HistoryRule
+from tq.durable.replay.step_log import StepLog
 from tq.model.step_record import STRICT_ROW
-from tq.worker.durable.history_rule import HistoryRule
-from tq.worker.durable.step_log import StepLog
 
 
 @contextmanager

@@ -15,20 +15,21 @@ from functools import partial
 from typing import Any, Final, Self
 
 from tq import limits
-from tq.app.blocking_waits import find_slot_holder, refuse_wait
-from tq.app.durable.await_tasks import current_durable_context
-from tq.app.durable.context import to_timeout_ms
-from tq.app.durable.effects import flush_step_log
-from tq.app.durable.sources import retry_during_outages
-from tq.app.durable.step_call import DurableOperation
-from tq.app.durable.step_keys import digest
-from tq.app.effects import Effects, arun_effects, client_call, run_effects
 from tq.app.handle import TaskHandle
-from tq.app.read_ahead import ReadAhead
+from tq.calls.effects import Effects, arun_effects, client_call, run_effects
+from tq.calls.read_ahead import ReadAhead
 from tq.client.clock import SteadyClock
 from tq.client.ids import to_bytes, to_text
 from tq.client.operations.watches import FinishedTask, Watch
 from tq.client.sync_client import Client
+from tq.durable.context import DurableContext
+from tq.durable.operations.await_tasks import current_durable_context
+from tq.durable.operations.effects import flush_step_log
+from tq.durable.operations.keys import digest
+from tq.durable.operations.operation import DurableOperation
+from tq.durable.operations.refused_waits import find_slot_holder, refuse_wait
+from tq.durable.operations.waits import awaiting_tasks, retry_during_outages, to_timeout_ms
+from tq.durable.run import StepLog
 from tq.errors import (
     InvalidRequest,
     NotFound,
@@ -37,10 +38,6 @@ from tq.errors import (
 from tq.model import step_record
 from tq.util.event_loop import current_loop_library
 from tq.util.seconds import Seconds, as_optional_seconds
-from tq.worker.context import AttemptContext
-from tq.worker.durable.loop_timers import has_scope_deadline
-from tq.worker.durable.step_log import StepLog
-from tq.worker.durable.suspension import ActiveWait
 
 DURABLE_POLL_S: Final = 0.25  # How often a durable task checks whether it should be suspended.
 LATE_REPLY_S: Final = 1.0  # How long after the timeout the broker may still report finished tasks.
@@ -127,7 +124,7 @@ class Completed[T]:
                 self._check_deadline(self._now_ms())
         return self._ready.popleft() if self._ready else None
 
-    def _read_without_waiting(self, context: AttemptContext) -> Effects[None]:
+    def _read_without_waiting(self, context: DurableContext) -> Effects[None]:
         with suppress(NotFound):  # After this read, no lagging node reports a finished task as unfinished.
             yield from client_call(self._app, Client.get, next(iter(self._unfinished)), parts=0, linearizable=True)
         yield from self._fetch(0)
@@ -162,7 +159,7 @@ class Completed[T]:
         clock = getattr(self._app.client, "clock", None) if self._app.has_client_override else None
         return (clock or SteadyClock()).monotonic_ms()
 
-    def _next_durable(self, context: AttemptContext) -> Effects[TaskHandle[T] | None]:
+    def _next_durable(self, context: DurableContext) -> Effects[TaskHandle[T] | None]:
         """Return the next finished task's handle inside a durable task, or None if no task is left.
 
         Each returned handle is recorded in the step history, so that a replay yields the same order. The end of the
@@ -203,8 +200,7 @@ class Completed[T]:
                 yield flush_step_log(step_log)
             self._deadline_ms = step_log.stored_ms + timeout_ms  # The timeout counts from the record's cluster time.
         if not self._ready:
-            # Register the awaited tasks, the deadline, and whether a trio or anyio timeout surrounds the wait.
-            with step_log.waits.awaiting(ActiveWait(self._awaited, self._deadline_ms, has_scope_deadline())):
+            with awaiting_tasks(step_log, self._awaited, self._deadline_ms):
                 while not (yield from retry_during_outages(step_log, partial(self._poll, step_log))):
                     step_log.waits.suspend_if_idle()
         handle = self._ready.popleft()

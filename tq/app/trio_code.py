@@ -16,16 +16,16 @@ from importlib.util import find_spec
 from pathlib import Path
 from traceback import walk_tb
 from types import FunctionType, ModuleType
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from tq.app.definition import Definition
+from tq.calls.definition import Definition
+from tq.durable.operations.pauses import pause_if_matched
 from tq.errors import ConfigError
 from tq.util.error_chain import find_causes
 from tq.util.event_loop import current_loop_library
 
 if TYPE_CHECKING:
-    from tq.worker.durable.matching import Call
-    from tq.worker.durable.step_log import StepLog
+    from tq.durable.run import StepLog
 
 _ADVICE: Final = (
     '. This task runs on asyncio. For code that uses trio, use `App(runtime="trio")` or `@app.task(runtime="trio")`.'
@@ -50,9 +50,7 @@ def explain_trio_error(error: BaseException) -> bool:
 def pause_at_trio_errors(other: Callable[..., bool] | None) -> Callable[..., bool]:
     """Return a ``pause_on`` check that covers trio's errors, in addition to those of the task's own check."""
 
-    def pause(step_log: StepLog, name: str, error: BaseException, step: Call | None) -> bool:
-        from tq.worker.durable.error_pause import pause_if_matched  # Only a worker needs the replay engine.
-
+    def pause(step_log: StepLog, name: str, error: BaseException, step: Any) -> bool:
         if explain_trio_error(error):
             return pause_if_matched(lambda _error: True, step_log, name, error, step)
         return other is not None and other(step_log, name, error, step)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from tq.client.models import TaskInfo, WorkerInfo
     from tq.client.sync_client import Client
     from tq.model.exported_history import ExportedHistory
-    from tq.worker.durable.dry_run import ReplayReport
+    from tq.worker.dry_run import ReplayReport
     from tq.worker.handlers import LoadedApp
 
 LISTED_TASKS_MAX: Final = 1_000
@@ -73,7 +73,7 @@ class FallbackCheck:
         self, reports: list[ReplayReport], uncompensated: Iterable[ExportedHistory], queue: str | None, type: str | None
     ) -> list[ReplayReport]:
         """Return the reports with a failure for each task that this code would leave without a worker, or reject."""
-        from tq.worker.durable.dry_run import ReplayReport, ReplayStatus
+        from tq.worker.dry_run import ReplayReport, ReplayStatus
 
         replayed = {report.id for report in reports}
         tasks: dict[str, Any] = {history.id: history for history in uncompensated}
@@ -120,7 +120,7 @@ class FallbackCheck:
     def _check_arguments(self, id: str, type: str) -> str | None:
         """Return why a worker would reject the arguments of a task without steps, or None."""
         from tq.model.exported_history import ExportedHistory
-        from tq.worker.durable.dry_run import check_arguments
+        from tq.worker.dry_run import check_arguments
 
         task = None if self._app is None else self._app.tasks.get(type)
         if task is None:  # A low-level handler accepts any payload, and tq creates that of a hook.

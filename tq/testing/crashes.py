@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Self
 
+from tq.durable.replay.matching import advice_for
 from tq.errors import RemoteError, TqError
 from tq.model import step_record
 from tq.model.divergence import Cause
@@ -16,7 +17,6 @@ from tq.statemachine.views import queries
 from tq.testing.in_memory import MemoryBroker
 from tq.testing.worker import CrashInjector
 from tq.verdicts import Fatal, parts_of
-from tq.worker.durable.ambiguous_calls import advice_for
 
 NEVER = 0  # Writes are numbered from 1, so the worker never reaches this one.
 RUN_TIMEOUT_S = 400 * 86_400.0  # In virtual time.

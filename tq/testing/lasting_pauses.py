@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from tq.client.ids import to_text
+from tq.durable.replay.step_log import PATIENT_TRY_INTERVAL
 from tq.model.enums import State
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import pause_record
@@ -18,7 +19,6 @@ from tq.statemachine.tasks.task import state_of
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
-from tq.worker.durable.step_log import PATIENT_TRY_INTERVAL
 
 LASTING_PAUSE_MS: Final = (PATIENT_TRY_INTERVAL + 2) * BACKOFF_MS_MAX  # The margin covers the tries' own duration.
 

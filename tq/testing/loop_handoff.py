@@ -29,12 +29,12 @@ from typing import Any, Final
 
 import attrs
 
+from tq.attempt.outcomes import LimitsMissing
 from tq.errors import InternalError, ResourceFailed
 from tq.protocol.outcomes import AttemptOutcome
 from tq.testing.progress import PostingChannel
 from tq.testing.runtime import MONOTONIC_START_MS, SimRuntime
 from tq.worker.attempts.attempt import RunningAttempt
-from tq.worker.attempts.outcomes import LimitsMissing
 from tq.worker.resources import Factory, create_async_resources
 
 EXTERNAL_WAIT_S_MAX: Final = 5.0  # The total real time to wait for external work that makes no progress.

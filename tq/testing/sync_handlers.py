@@ -8,14 +8,14 @@ from typing import Any
 
 import attrs
 
+from tq.attempt.outcomes import STOPPED_OUTCOME, LimitsMissing
+from tq.durable.replay.branches import run_in_new_branch
 from tq.errors import WaitTimeout
 from tq.protocol.outcomes import AttemptOutcome
 from tq.runtime.asyncio_loop import without_running_loop
 from tq.testing.progress import Drive, DrivingChannel, RemainingTime
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import RunningAttempt
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME, LimitsMissing
-from tq.worker.durable.branches import run_in_new_branch
 from tq.worker.executors.invoke import invoke
 from tq.worker.handlers import Handler
 

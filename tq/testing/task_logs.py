@@ -6,9 +6,9 @@ import logging
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
+from tq.attempt.logger import LOGGER_NAME
 from tq.observability.log_format import values_of
 from tq.worker.context import CURRENT
-from tq.worker.logger import LOGGER_NAME
 from tq.worker.stored_log import StoredLog
 
 

@@ -41,11 +41,11 @@ from typing import Any, Final, Literal
 
 import attrs
 
+from tq.attempt.logger import get_log
+from tq.calls.resource_marker import LazyFactory
 from tq.errors import ConfigError, ResourceFailed
 from tq.worker.handlers import Handler, Handlers
 from tq.worker.lazy_resources import AsyncLazyResource, LazyResource
-from tq.worker.logger import get_log
-from tq.worker.resource_marker import LazyFactory
 
 Factory = Callable[..., Any]
 Location = Literal["process", "child", "trio", "asyncio"]

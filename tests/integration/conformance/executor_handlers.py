@@ -11,12 +11,12 @@ from typing import Any
 
 import trio
 
+from tq.attempt.interrupt import can_interrupt
+from tq.calls.resource_marker import resource
 from tq.verdicts import Fatal, RetryAfter, Snooze, Stopped
 from tq.worker.context import Context, current
-from tq.worker.executors.interrupt import can_interrupt
 from tq.worker.handlers import Handlers
 from tq.worker.middleware import Middleware, Outcome
-from tq.worker.resource_marker import resource
 
 EXECUTORS = ("thread", "process", "async", "asyncio")
 COLOUR: ContextVar[str] = ContextVar("colour", default="none")

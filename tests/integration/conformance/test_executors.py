@@ -18,16 +18,16 @@ from anyio.from_thread import start_blocking_portal
 
 from tests.integration.conformance.executor_handlers import EXECUTORS, table
 from tests.unit.worker.jobs import OutcomeRecorder, request_stop
+from tq.attempt.interrupt import can_interrupt
+from tq.attempt.outcomes import STOPPED_OUTCOME
 from tq.model.enums import COMPLETE, FAIL, SNOOZE
 from tq.sim.random import SeededRandom
 from tq.worker.attempts.attempt import Executor, RunningAttempt, StopReason, no_successor
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context
 from tq.worker.embedded.host_loop import HostLoopExecutor
 from tq.worker.embedded.host_process import adapt_host_process
 from tq.worker.executors.asyncio_loop import AsyncioExecutor
 from tq.worker.executors.coroutines import TrioExecutor
-from tq.worker.executors.interrupt import can_interrupt
 from tq.worker.executors.processes import ChildSettings, ProcessExecutor
 from tq.worker.executors.recycling import NO_RECYCLING
 from tq.worker.executors.threads import ThreadExecutor

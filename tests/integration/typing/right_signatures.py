@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, assert_type
 
 from tq import App, Workflow, resource, step
-from tq.app.durable.step import Step
+from tq.app.step import Step
 
 app = App()
 

@@ -13,7 +13,7 @@ import os
 from pathlib import Path
 
 from tq import App, sleep, step
-from tq.worker.durable import step_log
+from tq.durable.replay import step_log
 
 DEPLOY = int(os.environ.get("DEPLOY", "1"))
 LEDGER = "ledger.txt"  # `suspended.take_effects` reads this file.

@@ -4,7 +4,7 @@ import os
 import signal
 
 from tq import App, ClientMiddleware, current, group
-from tq.app.workflows import submit
+from tq.calls import submit
 
 RECIPIENTS = list(range(10))
 submit.BATCH_BYTES_MAX = 40  # A request then holds three calls.

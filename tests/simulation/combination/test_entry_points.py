@@ -18,7 +18,7 @@ from tests.simulation.combination.declared_app import ENTRY_POINTS, FORMS, decla
 from tests.support.outbox import begin_outbox
 from tests.unit.contrib import django_site
 from tq import App, Client
-from tq.app.options import DECLARATION_OPTIONS, EXECUTION_OPTIONS
+from tq.calls.options import DECLARATION_OPTIONS, EXECUTION_OPTIONS
 from tq.contrib.django import options, task_options
 from tq.contrib.outbox import Relay, create_tables
 from tq.model.task_spec import parse

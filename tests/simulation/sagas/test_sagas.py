@@ -3,7 +3,7 @@
 import pytest
 
 from tests.simulation.sagas.scenario import run
-from tq.app.definition import Definition
+from tq.calls.definition import Definition
 
 
 @pytest.mark.parametrize("seed", range(2))

@@ -14,7 +14,7 @@ SOURCE_ROOT = Path(tq.__file__).resolve().parents[1]
 
 LIBRARIES = ("attrs", "cbor2", "structlog", "trio", "typer")
 CLIENT = ("tq.client.sync_client",)
-APP = ("tq.app.app", "tq.app.durable.step_call", "tq.client.async_client")
+APP = ("tq.app.app", "tq.durable.operations.operation", "tq.client.async_client")
 CELERY = (*CLIENT, "celery.bin.celery", "celery.app.base")
 CLI = ("tq.cli.main", *CLIENT)
 BROKER = ("tq.cli.main", "tq.cli.commands.broker", "tq.broker.run")

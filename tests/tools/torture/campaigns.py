@@ -13,7 +13,7 @@ from tests.tools.torture.campaign_checks import RECIPIENTS
 from tests.tools.torture.documents import app
 from tests.tools.torture.orders import LEDGER, RETRY
 from tq import current, group
-from tq.app.workflows import submit as workflow_submit
+from tq.calls import submit as workflow_submit
 from tq.errors import TqError
 
 workflow_submit.BATCH_BYTES_MAX = 200  # A request then holds three mails. The orders' groups still fit into one.

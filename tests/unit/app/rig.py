@@ -10,9 +10,9 @@ import trio
 from tests.unit.client.fake_broker import FakeBroker
 from tests.unit.client.machine_broker import MachineBroker
 from tq import App
+from tq.attempt.outcomes import MISMATCHED
 from tq.model.enums import COMPLETE, FAIL, SNOOZE
 from tq.protocol.outcomes import AttemptOutcome
-from tq.worker.attempts.outcomes import MISMATCHED
 from tq.worker.context import Context
 from tq.worker.executors.invoke import ainvoke, invoke
 

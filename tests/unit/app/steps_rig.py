@@ -9,15 +9,15 @@ from typing import Any, Literal
 import trio
 
 from tests.support.unchecked_histories import beginning_unchecked_histories
-from tq.app.definition import Definition
 from tq.app.invoke import make_handler
-from tq.app.serialization.codecs import JsonCodec
+from tq.attempt.state import Row, WriteCallback
+from tq.calls.definition import Definition
 from tq.errors import StaleFence
 from tq.model.enums import COMPLETE, WAIT
 from tq.model.step_record import Kind, StepRecord, decode, is_start_record
 from tq.protocol.outcomes import AttemptOutcome
+from tq.serialization.codecs import JsonCodec
 from tq.worker.context import Context
-from tq.worker.durable.writer import Row, WriteCallback
 from tq.worker.executors.invoke import ainvoke, invoke
 from tq.worker.handlers import Handler
 

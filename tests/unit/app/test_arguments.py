@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tq.app.arguments import Parameters
+from tq.calls.arguments import Parameters
 from tq.errors import InvalidRequest
 
 

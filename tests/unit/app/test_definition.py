@@ -13,12 +13,12 @@ import trio
 
 from tests.unit.app.shapes import Item
 from tq import resource
-from tq.app.definition import BadArguments, BadResult, Definition
 from tq.app.invoke import make_handler
-from tq.app.serialization.codecs import JsonCodec
+from tq.attempt.outcomes import Result
+from tq.calls.definition import BadArguments, BadResult, Definition
 from tq.errors import ConfigError, InvalidRequest
+from tq.serialization.codecs import JsonCodec
 from tq.verdicts import Fatal
-from tq.worker.attempts.outcomes import Result
 from tq.worker.context import Context
 
 CONTEXT = Context(b"i" * 16, "f", "q", 1, 0, 5, None, {})

@@ -32,7 +32,7 @@ def test_failure_includes_the_remote_traceback(app: App, worker: Worker) -> None
     assert "failed after 1 attempt" in text
     assert "ValueError: no such mailbox" in text
     assert 'raise ValueError(f"no such {word}")' in text
-    assert "tq/app/definition.py" not in text  # tq's own frames are of no use to the reader.
+    assert "tq/calls/definition.py" not in text  # tq's own frames are of no use to the reader.
     cause = caught.value.__cause__
     assert isinstance(cause, RemoteError)
     assert (cause.type, cause.message) == ("ValueError", "no such mailbox")

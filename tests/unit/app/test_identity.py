@@ -23,7 +23,7 @@ from tq import (
     sleep,
     step,
 )
-from tq.app.serialization.custom_codecs import TRIES_MAX
+from tq.serialization.custom_codecs import TRIES_MAX
 from tq.testing import crash_at_each_step, memory_broker
 
 DAY = 86_400

@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from tq import TaskSpec
-from tq.app import options as o
+from tq.calls import options as o
 from tq.client.specs import Retry
 from tq.errors import ConfigError, InvalidRequest
 from tq.worker.middleware import MiddlewareFailed

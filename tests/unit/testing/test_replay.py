@@ -15,7 +15,7 @@ import trio
 from tq import App, Finished, InvalidRequest, current, group, resource, sleep, step
 from tq.model.exported_history import ExportedHistory
 from tq.testing import assert_replays, memory_broker
-from tq.worker.durable.dry_run import ReplayStatus, read_only, replay_history
+from tq.worker.dry_run import ReplayStatus, read_only, replay_history
 from tq.worker.handlers import LoadedApp
 
 RUNTIMES = pytest.mark.parametrize("runtime", ["thread", "trio", "asyncio"])

@@ -9,10 +9,10 @@ import pytest
 
 from tests.unit.testing.handlers import CallLog, create_handlers
 from tq import Context, Middleware, Retry, Stopped
+from tq.calls.resource_marker import resource
 from tq.errors import ConfigError, ResourceFailed
 from tq.testing import cluster, memory_broker
 from tq.worker.handlers import Handlers
-from tq.worker.resource_marker import resource
 
 
 def test_killed_worker_loses_its_task_to_another() -> None:

@@ -6,10 +6,10 @@ import pytest
 
 from tests.unit.app.steps_rig import TASK_ID, DurableTaskRig
 from tq import App, Snooze, step
+from tq.attempt.charges import AttemptCharges
+from tq.attempt.limit_requests import Acquire, Acquired, Pause, Settle, Settled
 from tq.model.enums import COMPLETE, LIMITED, SNOOZE
 from tq.model.named_limits import FIRST_REQUEST, PREPAID_CHARGE, TASK_CHARGE, LimitUse
-from tq.worker.attempts.charges import AttemptCharges
-from tq.worker.attempts.limit_requests import Acquire, Acquired, Pause, Settle, Settled
 from tq.worker.context import Context
 from tq.worker.executors import pipe_protocol
 from tq.worker.executors.invoke import invoke

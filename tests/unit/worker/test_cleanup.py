@@ -8,12 +8,12 @@ import attrs
 import pytest
 
 from tests.unit.worker.rig import CoreRig, create_grant, only_message
+from tq.attempt.outcomes import STOPPED_OUTCOME
 from tq.errors import StaleFence
 from tq.model.enums import COMPLETE, SNOOZE
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AttemptOutcome, build_failure
 from tq.worker.attempts.attempt import RunningAttempt
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.core import CLEANUP_MS, WorkerState
 
 

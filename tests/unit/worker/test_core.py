@@ -8,6 +8,8 @@ import pytest
 
 from tests.unit.worker.rig import LEASE_MS, CoreRig, create_grant, create_handlers, only_message, task_id
 from tq import limits
+from tq.attempt.logger import FAILED_EVENT
+from tq.attempt.outcomes import STOPPED_OUTCOME, outcome_of_crash
 from tq.errors import (
     Backpressure,
     BrokerUnavailable,
@@ -28,7 +30,6 @@ from tq.protocol import messages as m
 from tq.protocol.outcomes import build_failure
 from tq.protocol.peer import PING_AFTER_MS, PING_TIMEOUT_FACTOR
 from tq.worker.attempts.attempt import StopReason
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_crash
 from tq.worker.attempts.tracker import STOP_GRACE_MS
 from tq.worker.core import (
     CLOSE_TIMEOUT_MS,
@@ -38,7 +39,6 @@ from tq.worker.core import (
     WORKER_REJECTED_EVENT,
     WorkerState,
 )
-from tq.worker.logger import FAILED_EVENT
 from tq.worker.session.reports import UNREPORTABLE_EVENT
 from tq.worker.session.retransmit import IN_FLIGHT_MAX
 

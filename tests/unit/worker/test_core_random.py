@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from tests.unit.worker.rig import CoreRig, create_grant, task_id
+from tq.attempt.outcomes import STOPPED_OUTCOME, outcome_of_crash
 from tq.errors import Backpressure, BrokerUnavailable, DiskFull, InternalError, NotLeader, SessionLost, to_wire
 from tq.model.enums import CANCELLED, COMPLETE, FAIL, RELEASE, UNSTARTED
 from tq.protocol import messages as m
 from tq.protocol.outcomes import build_failure
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_crash
 from tq.worker.core import WorkerState
 
 pytestmark = pytest.mark.slow

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from tq import limits
+from tq.calls.resource_marker import resource
 from tq.errors import ConfigError
 from tq.worker.context import Context
 from tq.worker.handlers import Handlers, load
-from tq.worker.resource_marker import resource
 
 
 def plain(payload: bytes, ctx: Context) -> bytes:

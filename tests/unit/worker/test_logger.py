@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import structlog
 
-from tq.worker.logger import get_log, pinned_logger
+from tq.attempt.logger import get_log, pinned_logger
 
 
 def test_pinned_logger_ignores_later_configuration() -> None:

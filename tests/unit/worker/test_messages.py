@@ -13,11 +13,11 @@ import pytest
 from syrupy.assertion import SnapshotAssertion
 
 from tq import Middleware, current, resource
+from tq.attempt import outcomes
 from tq.errors import InvalidRequest, TqError
 from tq.model.enums import COMPLETE
 from tq.verdicts import Snooze
 from tq.worker import resources
-from tq.worker.attempts import outcomes
 from tq.worker.handlers import Handlers, load
 from tq.worker.middleware import validate_middleware
 from tq.worker.session.registration import validate_settings

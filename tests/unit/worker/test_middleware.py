@@ -9,16 +9,16 @@ import pytest
 import trio
 
 from tests.unit.worker.jobs import create_context
+from tq.attempt.outcomes import STOPPED_OUTCOME
+from tq.calls.resource_marker import resource
 from tq.errors import ConfigError
 from tq.model.enums import COMPLETE, FAIL, SNOOZE
 from tq.protocol.outcomes import AttemptOutcome
 from tq.verdicts import Fatal, Snooze, Stopped
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context
 from tq.worker.executors.invoke import ainvoke, invoke
 from tq.worker.handlers import Handler, Handlers
 from tq.worker.middleware import Middleware, Outcome, apply_middleware, prepare_handlers, validate_middleware
-from tq.worker.resource_marker import resource
 
 Raises = dict[str, Exception]
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 import tq
+from tq.calls.resource_marker import requested_resources, resource
 from tq.errors import NotInHandler
-from tq.worker.resource_marker import requested_resources, resource
 
 
 class Pool:

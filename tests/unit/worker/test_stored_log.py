@@ -27,13 +27,13 @@ from tq import (
     sleep,
     step,
 )
+from tq.attempt.log_capture import LINE_CHARS_MAX
 from tq.broker.leader.disk_watch import DiskWatch
 from tq.errors import ConfigError, DiskFull
 from tq.model.task_log import LOG_VALUE
 from tq.observability.log_format import FORMATTED
 from tq.statemachine.commands import ValuesSet
 from tq.testing import cluster, inline, memory_broker
-from tq.worker.attempts.log_capture import LINE_CHARS_MAX
 from tq.worker.attempts.log_channel import LOG_DROPPED_EVENT
 from tq.worker.log import capture_line
 from tq.worker.stored_log import LINES_MAX

@@ -21,8 +21,8 @@ import asyncio, contextlib, datetime, io, json, logging, logging.config, logging
 import threading, traceback
 import structlog
 from tests.unit.worker.jobs import create_context
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME
-from tq.worker.logger import pinned_logger
+from tq.attempt.outcomes import STOPPED_OUTCOME
+from tq.attempt.logger import pinned_logger
 from tq.worker import log as worker_log
 from tq.worker.attempts import log_capture
 from tq.worker.context import CURRENT

@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar
 
-from tq.app.definition import Definition
-from tq.app.embedded.app_state import EmbeddingState
-from tq.app.interfaces import ClientMethod
 from tq.app.task import AsyncTask, Task
+from tq.calls.definition import Definition
+from tq.calls.embedding_state import EmbeddingState
+from tq.calls.interfaces import ClientMethod
 from tq.client.sync_client import Client
 from tq.net.options import Pins
 from tq.worker.handlers import Handlers

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from tq.app.effects import Effects, client_call
 from tq.app.handle import outcome_error
-from tq.app.interfaces import AppInterface
 from tq.app.map.results_file import ResultsFile, Row
+from tq.calls.effects import Effects, client_call
+from tq.calls.interfaces import AppInterface
 from tq.client import decode
 from tq.client.clock import SteadyClock
 from tq.client.ids import to_bytes, to_text

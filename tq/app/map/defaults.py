@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from tq.app.definition import Definition
-from tq.app.identity import JSON_CODEC, identify_value
-from tq.app.serialization.nested_values import children_of
-from tq.app.serialization.set_order import SetOrder, ordering_sets
+from tq.calls.definition import Definition
+from tq.calls.identity import JSON_CODEC, identify_value
+from tq.serialization.nested_values import children_of
+from tq.serialization.set_order import SetOrder, ordering_sets
 from tq.util.credential_fields import has_credential
 
 

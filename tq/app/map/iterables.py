@@ -19,8 +19,8 @@ from collections.abc import (
 from itertools import chain
 from typing import Any, Final, NoReturn
 
-from tq.app.effects import Effect, Effects
 from tq.app.map.inputs import Arguments
+from tq.calls.effects import Effect, Effects
 from tq.errors import InvalidRequest
 
 _END: Final = object()

@@ -12,9 +12,9 @@ from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from typing import Final
 
-from tq.app.effects import run_effects
 from tq.app.map.backlog import Backlog
 from tq.app.map.results_file import ResultsFile
+from tq.calls.effects import run_effects
 from tq.errors import TqError
 
 SAVE_S: Final = 1.0

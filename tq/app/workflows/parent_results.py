@@ -12,15 +12,15 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from tq.app.definition import BadArguments, needs_newer_code
-from tq.app.serialization.codecs import Hints
-from tq.app.serialization.list_types import AsyncRestartableIterable, RestartableIterable, stream_type
-from tq.app.workflows.nodes import ResultParameter
 from tq.app.workflows.result_conversion import MemberResult, ResultConverter, iter_member_results
+from tq.attempt.inputs import INPUT_ID, INPUT_PARAMETER, INPUT_STATE, GroupAssembler, Inputs, Rows
+from tq.calls.definition import BadArguments, needs_newer_code
+from tq.calls.nodes import ResultParameter
 from tq.errors import InvalidRequest
 from tq.model.enums import GROUP, PURGED
+from tq.serialization.codecs import Hints
+from tq.serialization.list_types import AsyncRestartableIterable, RestartableIterable, stream_type
 from tq.worker.attempts.input_pages import afetch_all_inputs, aiter_pages, fetch_all_inputs, iter_pages
-from tq.worker.attempts.inputs import INPUT_ID, INPUT_PARAMETER, INPUT_STATE, GroupAssembler, Inputs, Rows
 from tq.worker.context import AttemptContext
 
 

@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from tq.app.serialization.custom_codecs import ResultDecoder
-from tq.app.serialization.dropped_fields import passing_on
-from tq.app.serialization.list_types import ListShape, find_list_shapes, is_untyped
-from tq.app.serialization.typed_json import unwrap_hint
-from tq.app.serialization.unions import is_union, union_members
+from tq.attempt.inputs import GroupAssembler, Inputs, Parent, Rows
 from tq.errors import InvalidRequest, RemoteError
-from tq.worker.attempts.inputs import GroupAssembler, Inputs, Parent, Rows
+from tq.serialization.custom_codecs import ResultDecoder
+from tq.serialization.dropped_fields import passing_on
+from tq.serialization.list_types import ListShape, find_list_shapes, is_untyped
+from tq.serialization.typed_json import unwrap_hint
+from tq.serialization.unions import is_union, union_members
 
 MemberResult = Parent | list[Any]
 """The outcome of one call: a ``Parent`` for a task, or a nested list for a group."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from tq.app.effects import Effects, client_call
 from tq.app.handle import TaskHandle
-from tq.app.interfaces import AppInterface
 from tq.app.workflows.handles import GroupHandle, WorkflowHandle
+from tq.calls.effects import Effects, client_call
+from tq.calls.interfaces import AppInterface
 from tq.client.ids import TaskId, to_bytes
 from tq.client.models import Submitted, TaskInfo
 from tq.client.operations.outbox_search import unless_in_outbox

@@ -34,6 +34,7 @@ from celery.exceptions import WorkerLostError
 from celery.utils.log import ColorFormatter
 
 from tq import portability
+from tq.attempt.forks import SHUTDOWN_SIGNALS
 from tq.contrib.celery_transport import scheduled_runs
 from tq.contrib.celery_transport.ignored_extensions import list_ignored_extensions
 from tq.contrib.celery_transport.ping import PingResponder
@@ -42,7 +43,6 @@ from tq.worker.executors import child
 from tq.worker.executors.child import die_with_parent
 from tq.worker.executors.forked_process import EXIT_CODE, ForkedProcess
 from tq.worker.process_state import telemetry
-from tq.worker.process_state.forks import SHUTDOWN_SIGNALS
 
 START: Final = "start"
 READY: Final = "ready"

@@ -16,17 +16,17 @@ def check_replays(name: object) -> None:
 
     Other replays may already depend on such a call. They get one warning for each task name.
     """
-    if "tq.app.durable.context" not in sys.modules:  # A process that only uses Celery must not load tq's worker.
+    if "tq.durable.context" not in sys.modules:  # A process that only uses Celery must not load tq's worker.
         return
-    from tq.app.durable.context import context_outside_step
-    from tq.worker.durable.refusals import refuse
+    from tq.durable.context import context_outside_step
+    from tq.durable.operations.wrong_calls import refuse
 
     if (context := context_outside_step()) is None or (step_log := context.step_log) is None:
         return
     if step_log.is_durable and step_log.history.is_strict:
         message = f"Celery task {name} is sent outside a step, so every replay would send it again. Send it in a step."
         refuse(context, str(name), message)
-    if context.is_rerun:
+    if step_log.is_replaying_outcomes:
         _warn_once(str(name))
 
 

@@ -9,7 +9,7 @@ from django.core import checks
 from django.core.signals import request_started
 from django.db.models.signals import post_migrate, pre_migrate
 
-from tq.app.django.shared_connections import note_request_start
+from tq.attempt.django.shared_connections import note_request_start
 from tq.client.operations.outbox_search import OUTBOX_SEARCHES
 
 

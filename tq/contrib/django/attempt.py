@@ -11,11 +11,11 @@ from django.tasks import TaskContext, TaskResult, TaskResultStatus, task_backend
 from django.tasks.base import TaskError
 from django.utils import timezone
 
+from tq.attempt.outcomes import Result, outcome_of_result
 from tq.contrib.django.results import get_enqueue_time
 from tq.contrib.django.task_encoding import apply_submit_options, set_frozen_fields
 from tq.model.enums import FAIL
 from tq.util.credential_headers import mask_headers
-from tq.worker.attempts.outcomes import Result, outcome_of_result
 from tq.worker.context import AttemptContext
 from tq.worker.middleware import is_suspended
 

@@ -10,7 +10,8 @@ from typing import Final
 import attrs
 
 from tq import limits
-from tq.app.interfaces import AppInterface
+from tq.attempt.commit_hooks import track_hook
+from tq.calls.interfaces import AppInterface
 from tq.client.operations.outbox import Outbox, OutboxEntry, is_atomic_batch, send
 from tq.client.sync_client import client_method
 from tq.contrib.django.async_transactions import ConnectionHandle, find_atomic_block
@@ -19,7 +20,6 @@ from tq.contrib.django.submission import report_unsubmitted
 from tq.errors import TqError
 from tq.model.key_errors import is_key_conflict
 from tq.util.submission_log import is_in_log_handler
-from tq.worker.commit_hooks import track_hook
 
 _send: Final = client_method(send)
 

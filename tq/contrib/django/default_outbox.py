@@ -18,7 +18,7 @@ from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django.db.models.signals import pre_migrate
 
-from tq.app.interfaces import AppInterface
+from tq.calls.interfaces import AppInterface
 from tq.client.operations.outbox import OutboxEntry, read_row
 from tq.client.unknown_outcome import is_outcome_unknown
 from tq.contrib.django.async_transactions import ConnectionHandle, find_atomic_block

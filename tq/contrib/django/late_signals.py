@@ -14,7 +14,7 @@ import attrs
 from django.db import connections
 from django.tasks import signals, task_backends
 
-from tq.app.interfaces import AppInterface
+from tq.calls.interfaces import AppInterface
 from tq.contrib.django.attempt import Attempt, claim_signal
 from tq.contrib.django.definition import DjangoDefinition
 from tq.contrib.django.results import build_task_result

@@ -19,10 +19,9 @@ from typing import Any, ParamSpec, TypeVar
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
-from tq.app.django.connections import close_broken_connections
-from tq.app.streams import CURRENT_TRY
-from tq.worker.attempts.open_steps import StepTrackingPool
-from tq.worker.durable.branches import CURRENT_STEP
+from tq.attempt.django.connections import close_broken_connections
+from tq.durable.open_steps import StepTrackingPool
+from tq.util.running_task import CURRENT_STEP, CURRENT_TRY
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -11,7 +11,7 @@ from django.conf import settings
 from django.db import connections
 
 from tq.app.app import App
-from tq.app.interfaces import AppInterface
+from tq.calls.interfaces import AppInterface
 from tq.client.operations.outbox import current_outbox
 from tq.errors import ConfigError
 from tq.util.submission_log import get_submission_logger

@@ -9,20 +9,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from uuid import UUID
 
-from tq.app.definition import TaskCall
-from tq.app.durable.fingerprints import Fingerprinter
-from tq.app.durable.step_keys import digest
-from tq.app.durable.submits import create_operation, perform_submission, store_start
-from tq.app.effects import Effects, run_effects
+from tq.calls.definition import TaskCall
+from tq.calls.effects import Effects, run_effects
 from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.models import Submitted
 from tq.client.operations.outbox import current_outbox
+from tq.durable.context import DurableContext
+from tq.durable.operations.fingerprints import Fingerprinter
+from tq.durable.operations.keys import digest
+from tq.durable.operations.submits import create_operation, perform_submission, store_start
 from tq.model import step_record
-from tq.worker.context import AttemptContext
-from tq.worker.durable.branches import unrecorded_clock
+from tq.util.running_task import unrecorded_clock
 
 
-def must_record(context: AttemptContext) -> bool:
+def must_record(context: DurableContext) -> bool:
     """Return whether the task records a call that it makes now. A plain task does so from its first step on."""
     step_log = context.step_log
     return step_log is not None and step_log.history.is_strict and not step_log.is_in_prelude
@@ -31,7 +31,7 @@ def must_record(context: AttemptContext) -> bool:
 class RecordedCall:
     """One call in one run of a task. Creating it replays the call's record, and raises a stored error."""
 
-    def __init__(self, context: AttemptContext, call: TaskCall, payload: bytes) -> None:
+    def __init__(self, context: DurableContext, call: TaskCall, payload: bytes) -> None:
         fingerprinter = Fingerprinter()
         fingerprinter.add_call(call, payload)
         fingerprint = fingerprinter.finish(lambda keys: digest(b"enqueue\0", *keys))

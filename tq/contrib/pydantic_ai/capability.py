@@ -12,16 +12,17 @@ from pydantic_ai.durable_exec import BaseDurabilityCapability, DurabilityEngineS
 from pydantic_ai.models import Model, ModelRequestContext
 from pydantic_ai.output import OutputContext
 
-from tq.app.arguments import Parameters
-from tq.app.call_limits import CallLimits
-from tq.app.limit import Limit
+from tq.calls.arguments import Parameters
+from tq.calls.call_limits import CallLimits
+from tq.calls.limit import Limit
 from tq.contrib.pydantic_ai.backend import StepBackend
 from tq.contrib.pydantic_ai.output_functions import call_output_function
 from tq.contrib.pydantic_ai.records import CODEC
 from tq.contrib.pydantic_ai.runs import RunKey, Runs, task_context
 from tq.contrib.pydantic_ai.tools import ToolSteps
+from tq.util.running_task import is_worker
 from tq.verdicts import Stopped
-from tq.worker.context import CURRENT, current, is_worker
+from tq.worker.context import CURRENT, current
 
 
 class _ModelId(str):

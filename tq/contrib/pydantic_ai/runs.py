@@ -16,11 +16,13 @@ import attrs
 from pydantic import ConfigDict, TypeAdapter
 from pydantic_ai import BinaryContent, RunContext, UnexpectedModelBehavior
 
-from tq.app.durable.step_keys import digest, dump_canonical_json, occurrence_key
-from tq.app.serialization.set_order import reorder_json, sorting_random_sets
+from tq.durable.operations.keys import digest, occurrence_key
+from tq.durable.operations.step_call import reject_result
+from tq.durable.replay.branches import PREVIOUS_STEP_KEY, STARTED_OPERATIONS
+from tq.serialization.json_values import dump_canonical_json
+from tq.serialization.set_order import reorder_json, sorting_random_sets
+from tq.util.running_task import CURRENT_STEP
 from tq.worker.context import CURRENT, AttemptContext
-from tq.worker.durable.branches import CURRENT_STEP, PREVIOUS_STEP_KEY, STARTED_OPERATIONS
-from tq.worker.durable.rejected_result import reject_result
 
 RunKey = Callable[[RunContext[Any]], object] | str | int
 _VOLATILE_FIELDS: Final = frozenset({"timestamp", "run_id", "conversation_id"})

@@ -12,9 +12,9 @@ from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.exceptions import ToolFailed
 from pydantic_ai.toolsets import AbstractToolset, ToolsetTool, WrapperToolset
 
-from tq.app.durable.step import standalone_context
+from tq.app.step import standalone_context
 from tq.contrib.pydantic_ai.runs import Run, Runs, task_context
-from tq.worker.durable.branches import current_branch
+from tq.durable.replay.branches import current_branch
 
 MakeDurable = Callable[[AbstractToolset[Any]], AbstractToolset[Any]]
 """Wraps a toolset in Pydantic AI's own dispatcher, which records retries, deferrals, messages and events."""

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple, NoReturn
 
+from tq.attempt.charges import AttemptCharges
+from tq.attempt.outcomes import ITEMIZED
 from tq.errors import InvalidState
 from tq.model.enums import FAIL, Reason
 from tq.model.failure_facts import FATAL_REASON
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.worker.attempts.attempt import RunningAttempt
-from tq.worker.attempts.charges import AttemptCharges
-from tq.worker.attempts.outcomes import ITEMIZED
 from tq.worker.context import AttemptContext
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+from tq.attempt.charges import charges_of
 from tq.model.enums import CRON_HEADER
 from tq.model.manifest import Manifest
 from tq.model.named_limits import LimitKind
 from tq.model.task_spec import UNIQUE_RUNNING
 from tq.protocol import messages as m
 from tq.worker.attempts.attempt import RunningAttempt
-from tq.worker.attempts.charges import charges_of
 from tq.worker.attempts.type_warnings import TypeWarnings
 
 QUEUE_CHECKS_MAX: Final = 1_000

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from tq.durable.context import is_last_attempt
 from tq.protocol.outcomes import FailureBody
 from tq.worker.attempts.attempt import RunningAttempt, StopReason
-from tq.worker.context import is_last_attempt
 
 
 def will_retry(attempt: RunningAttempt, failure: FailureBody) -> bool:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
 
+from tq.attempt.checkpoints import afetch_page, fetch_page
+from tq.attempt.inputs import Page, Rows
 from tq.errors import StaleFence
-from tq.worker.attempts.checkpoints import afetch_page, fetch_page
-from tq.worker.attempts.inputs import Page, Rows
 from tq.worker.context import AttemptContext
 
 

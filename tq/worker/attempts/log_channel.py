@@ -16,6 +16,7 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
+from tq.attempt.state import AttemptState, LogCallback
 from tq.errors import Backpressure, TqError
 from tq.model.enums import ReportOutcome
 from tq.model.reports import Rejection, ReportStatus
@@ -23,7 +24,6 @@ from tq.model.task_log import LOG_VALUE
 from tq.model.value_record import ValueWrite
 from tq.protocol import messages as m
 from tq.system import Clock
-from tq.worker.attempts.state import AttemptState, LogCallback
 from tq.worker.attempts.value_channel import BATCH_WRITES
 from tq.worker.session.retransmit import RetransmitQueue
 

@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from tq import limits
+from tq.durable import open_steps
 from tq.protocol import messages as m
 from tq.system import Clock
-from tq.worker.attempts import open_steps
 from tq.worker.attempts.attempt import RunningAttempt
 
 THREAD_POLL_MS: Final = 100

@@ -10,8 +10,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 
-from tq.worker.attempts.open_steps import StepTrackingPool
-from tq.worker.process_state import forks
+from tq.attempt import forks
+from tq.durable.open_steps import StepTrackingPool
 
 P = ParamSpec("P")
 T = TypeVar("T")

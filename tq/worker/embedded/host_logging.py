@@ -10,12 +10,12 @@ from functools import partialmethod
 from logging.handlers import BufferingHandler
 from typing import Any, Final
 
+from tq.attempt.logger import LOGGER_NAME, is_summarized
 from tq.observability.log_format import FORMATTED, escape_entry, safe_repr
 from tq.util.interrupt_safe import new_lock
 from tq.util.redact import mask_secrets
 from tq.worker.context import CURRENT, AttemptContext
 from tq.worker.log import capture_line
-from tq.worker.logger import LOGGER_NAME, is_summarized
 
 _latest: Final = threading.local()  # Its `record` keeps a line that several handlers write from being captured twice.
 _attaching: Final = new_lock()

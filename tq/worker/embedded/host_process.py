@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Final
 
+from tq.attempt import forks
+from tq.attempt.logger import pinned_logger
 from tq.runtime.startup import probe_capabilities
 from tq.runtime.trio_order import fifo_scheduling
 from tq.util.host_process import mark_as_host
@@ -14,8 +16,6 @@ from tq.worker.context import CURRENT
 from tq.worker.embedded.host_logging import HostLogger, capture_task_lines, stop_capturing
 from tq.worker.embedded.programs import watch_programs
 from tq.worker.log import warn_missing_capability
-from tq.worker.logger import pinned_logger
-from tq.worker.process_state import forks
 from tq.worker.process_state.thread_contexts import isolate_new_threads
 
 

@@ -20,12 +20,12 @@ from contextvars import Context
 from functools import partial, wraps
 from typing import Any, Final
 
+from tq.attempt.logger import get_log
+from tq.attempt.state import LAZY_INIT_LOCK
 from tq.util.event_loop import current_loop_library
 from tq.util.warn_once import OnceLogger
 from tq.verdicts import Snooze
-from tq.worker.attempts.state import LAZY_INIT_LOCK
 from tq.worker.context import CURRENT, AttemptContext
-from tq.worker.logger import get_log
 
 RETURN_DELAY_S: Final = 2  # The host gets this long to stop its worker, which would otherwise claim the task again.
 ECHO_TIMEOUT_S: Final = 5

@@ -30,14 +30,13 @@ from typing import Final
 
 import trio
 
+from tq.attempt.logger import get_log
+from tq.attempt.outcomes import STOPPED_OUTCOME, outcome_of_error
+from tq.durable.run import enter_function, track_trio_timeouts
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_error
 from tq.worker.context import CURRENT
-from tq.worker.durable.branches import enter_function
-from tq.worker.durable.loop_timers import track_trio_timeouts
 from tq.worker.executors.invoke import ainvoke
 from tq.worker.handlers import Handler
-from tq.worker.logger import get_log
 
 TIME_SLICE_S: Final = 0.005
 LEAK_CHECKS: Final = 3

@@ -11,12 +11,12 @@ from contextlib import suppress
 from itertools import count
 from typing import Any, Final, NamedTuple
 
+from tq.attempt.limit_requests import Acquire, Acquired, LimitCallback, LimitRequest, Settled
+from tq.attempt.state import Row, RowAdder, WriteCallback
+from tq.attempt.step_write import is_outcome
 from tq.errors import BrokerUnavailable, StaleFence, TqError, from_wire, to_wire
 from tq.model.value_record import ValueWrite
 from tq.worker.attempts.attempt import RunningAttempt
-from tq.worker.attempts.limit_requests import Acquire, Acquired, LimitCallback, LimitRequest, Settled
-from tq.worker.attempts.state import Row, RowAdder, WriteCallback
-from tq.worker.durable.writer import is_outcome
 from tq.worker.executors import pipe_protocol
 from tq.worker.executors.pipe_protocol import (
     APPEND_STEPS,

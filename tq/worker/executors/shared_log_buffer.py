@@ -13,9 +13,9 @@ import zlib
 from itertools import count
 from typing import Final
 
+from tq.attempt import forks
+from tq.attempt.log_capture import LINE_CHARS_MAX
 from tq.protocol.outcomes import LOG_LINES_MAX
-from tq.worker.attempts.log_capture import LINE_CHARS_MAX
-from tq.worker.process_state import forks
 
 _CHECKSUM: Final = struct.Struct(">I")
 _HEADER: Final = struct.Struct(">QQQH")  # sequence number, fence, dropped lines, length of the text

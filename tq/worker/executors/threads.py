@@ -27,14 +27,14 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import Final
 
+from tq.attempt.interrupt import cancel_interrupt, interrupt, release_leaked_locks
+from tq.attempt.outcomes import STOPPED_OUTCOME
 from tq.protocol.outcomes import AttemptOutcome, build_failure
 from tq.runtime.commits import is_committing
 from tq.util.interrupt_safe import new_lock
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt, TakeSuccessor, no_successor
 from tq.worker.attempts.completions import CompletionQueue, Wake
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME
-from tq.worker.executors.interrupt import cancel_interrupt, interrupt, release_leaked_locks
 from tq.worker.executors.invoke import invoke
 from tq.worker.process_state.thread_locals import RAISED_KINDS, THREAD_LOCALS, close_django_connections
 

@@ -23,11 +23,11 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final, NoReturn
 
+from tq.attempt.logger import get_log
 from tq.errors import ConfigError, ResourceFailed, TqError
 from tq.system import RealClock
 from tq.worker.lifecycle.import_errors import skip_loader_frames
 from tq.worker.lifecycle.interpreter import original_command, original_environ
-from tq.worker.logger import get_log
 
 POLL_S: Final = 0.5
 _NOW_MS: Final = RealClock().wall_ms

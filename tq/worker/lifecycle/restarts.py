@@ -6,12 +6,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
 
+from tq.attempt.interrupt import interrupt_count
+from tq.attempt.logger import get_log
 from tq.model.enums import FAIL
 from tq.protocol.outcomes import AttemptOutcome
 from tq.system import Clock
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt
 from tq.worker.core import WorkerCore, WorkerState
-from tq.worker.executors.interrupt import interrupt_count
 from tq.worker.lifecycle import restart_policy as policy
 from tq.worker.lifecycle.blocked_threads import BlockedThread, BlockedThreadDetector, format_stacks
 from tq.worker.lifecycle.restart_policy import Retirement, Step
@@ -19,7 +20,6 @@ from tq.worker.lifecycle.roster import Roster, Status
 from tq.worker.lifecycle.stuck_slots import StuckSlotDetector
 from tq.worker.lifecycle.time_limit import run_with_time_limit
 from tq.worker.lifecycle.watchdog import WatchedLoop, find_turn
-from tq.worker.logger import get_log
 
 BACKLOG_POLL_MS: Final = 5_000
 DAMAGE_REASON: Final = "tasks are blocked on a lock or pool that an interrupted task may have broken"

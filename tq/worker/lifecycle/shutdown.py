@@ -24,6 +24,7 @@ import psutil
 import trio
 
 from tq import portability
+from tq.attempt.logger import get_log
 from tq.runtime.thread_interrupt import INJECTION
 from tq.system import Clock
 from tq.worker.core import CLEANUP_MS, WorkerCore, WorkerState
@@ -31,7 +32,6 @@ from tq.worker.executors.processes import ChildProcess, ProcessExecutor
 from tq.worker.executors.threads import HandlerThread
 from tq.worker.lifecycle.subprocess_guard import SubprocessGuard
 from tq.worker.lifecycle.sweeper import POLL_S, is_running, send_signal
-from tq.worker.logger import get_log
 
 TERMINATE_AFTER_S: Final = CLEANUP_MS / 1000 - 0.5
 

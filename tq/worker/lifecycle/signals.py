@@ -16,12 +16,12 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final, Self
 
+from tq.attempt.forks import SHUTDOWN_SIGNALS
+from tq.attempt.logger import get_log
 from tq.system import Clock, RealClock
 from tq.worker.lifecycle.time_limit import ACTION_TIMEOUT_S, run_with_time_limit
 from tq.worker.lifecycle.watchdog import user_code_location
-from tq.worker.logger import get_log
 from tq.worker.process_state import telemetry
-from tq.worker.process_state.forks import SHUTDOWN_SIGNALS
 
 FORWARDING_MS_MAX: Final = 1_000
 TIMER_SIGNALS: Final = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF)

@@ -29,6 +29,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
+from tq.attempt.logger import get_log
 from tq.runtime.frames import argument_of, frames_from, module_of, thread_frame
 from tq.runtime.lock_waits import instruction_of
 from tq.runtime.task_variables import scheduled_variables
@@ -38,7 +39,6 @@ from tq.worker.executors import invoke
 from tq.worker.lifecycle.blocked_threads import application_stack
 from tq.worker.lifecycle.reload import is_installed
 from tq.worker.lifecycle.time_limit import run_with_time_limit
-from tq.worker.logger import get_log
 
 POLL_S: Final = 0.25
 POLL_MS_MAX: Final = 1_000  # At most this much of the time between two polls counts as blocked.

@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Final
 
 from tq import portability
+from tq.attempt.logger import get_log
 from tq.errors import ConfigError
-from tq.worker.logger import get_log
 
 VARIABLE: Final = "PROMETHEUS_MULTIPROC_DIR"
 PREFIX: Final = "tq-worker-metrics-"

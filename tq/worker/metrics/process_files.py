@@ -19,7 +19,7 @@ from prometheus_client import Metric
 from prometheus_client.mmap_dict import MmapedDict
 from prometheus_client.multiprocess import MultiProcessCollector
 
-from tq.worker.logger import get_log
+from tq.attempt.logger import get_log
 
 EXITED: Final = "exited"
 MOST_RECENT: Final = "gauge_mostrecent"

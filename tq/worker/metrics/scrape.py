@@ -9,8 +9,8 @@ from typing import Any, Final
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Info, Metric, Summary
 from prometheus_client.samples import Sample
 
+from tq.attempt.logger import get_log
 from tq.runtime.capability import Capability
-from tq.worker.logger import get_log
 
 STORED_IN_FILES: Final = (Counter, Gauge, Histogram, Summary)
 

@@ -17,9 +17,9 @@ from typing import Any, Final
 
 from prometheus_client import REGISTRY, MetricsHandler
 
+from tq.attempt.logger import get_log
 from tq.protocol.addresses import format_address
 from tq.worker.lifecycle.health import WorkerHealth
-from tq.worker.logger import get_log
 from tq.worker.metrics.directory import VARIABLE, MetricsDirectory
 from tq.worker.metrics.outbox_metrics import OutboxMetrics
 from tq.worker.metrics.process_files import ProcessFiles

@@ -15,9 +15,9 @@ from typing import Final
 from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
+from tq.attempt.outcomes import CRASHED, STOPPED
 from tq.model.enums import CANCELLED, COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, SNOOZE, UNSTARTED, WAIT
 from tq.worker.attempts.attempt import RunningAttempt, StopReason
-from tq.worker.attempts.outcomes import CRASHED, STOPPED
 from tq.worker.lifecycle.health import WorkerHealth
 
 BOUNDS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0)

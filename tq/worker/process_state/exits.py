@@ -13,8 +13,8 @@ from contextlib import contextmanager
 from functools import wraps
 from typing import Any, Final
 
+from tq.attempt import forks
 from tq.worker.context import CURRENT
-from tq.worker.process_state import forks
 
 EXIT_FUNCTIONS: Final = ("_exit", "abort", "execv", "execve")  # The other ``os.exec*`` functions call these.
 

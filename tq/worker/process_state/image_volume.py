@@ -9,7 +9,7 @@ import os
 import sys
 from typing import Final
 
-from tq.worker.logger import get_log
+from tq.attempt.logger import get_log
 
 DATA_VOLUME: Final = "/var/lib/tq"
 

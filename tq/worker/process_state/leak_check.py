@@ -10,7 +10,7 @@ import os
 import threading
 from typing import Final
 
-from tq.worker.logger import get_log
+from tq.attempt.logger import get_log
 from tq.worker.process_state.restore import FD_MAX
 
 LEAKED_THREADS_MAX: Final = 100  # In addition to tq's own threads.

@@ -29,8 +29,8 @@ from functools import partial
 from typing import Any, Final
 
 from tq import portability
-from tq.worker.logger import get_log
-from tq.worker.process_state import forks
+from tq.attempt import forks
+from tq.attempt.logger import get_log
 from tq.worker.process_state.green_threads import describe_green_patches
 from tq.worker.process_state.rlimits import ChildLimits, SavedLimits
 

@@ -13,8 +13,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Final
 
+from tq.attempt.logger import get_log
 from tq.system import RealClock
-from tq.worker.logger import get_log
 
 FLUSH_MS: Final = 5_000
 """The limit for all SDKs together. It must stay below a child's time to exit (``processes.CLOSE_TIMEOUT_S``)."""

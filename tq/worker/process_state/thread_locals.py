@@ -8,9 +8,9 @@ from contextlib import suppress
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from tq.attempt.outcomes import STOPPED
 from tq.model.enums import FAIL, PAUSE, SNOOZE
 from tq.runtime.instances import list_instances
-from tq.worker.attempts.outcomes import STOPPED
 
 RAISED_KINDS: Final = frozenset({FAIL, SNOOZE, PAUSE, STOPPED})
 """The outcomes of a handler that may have been left between a write and its commit."""

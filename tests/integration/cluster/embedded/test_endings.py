@@ -17,7 +17,7 @@ import trio
 from tests.integration.cluster.embedded.queues import WAIT_S, run_script, until
 from tq import App, Stopped, WaitTimeout, current
 from tq.app.embedded import options, run
-from tq.worker.attempts import state
+from tq.attempt import state
 
 
 @pytest.fixture(scope="module")

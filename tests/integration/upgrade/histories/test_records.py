@@ -22,7 +22,7 @@ CHANGED_IN_DURABLE_TASKS = {
 READ_CLASSES = """
 import json, pickle, sys
 import class_paths
-from tq.app.durable.serialization import find_class
+from tq.serialization.class_paths import find_class
 
 recorded = json.load(sys.stdin)
 for path in recorded["paths"]:

@@ -16,15 +16,16 @@ from tests.support.unchecked_histories import beginning_unchecked_histories
 from tests.unit.app.durable.virtual_time import run_in_virtual_time, run_on_asyncio, run_on_trio
 from tests.unit.app.steps_rig import TASK_ID, DurableTaskRig, Loop
 from tq import step
-from tq.app.definition import Definition
 from tq.app.invoke import make_handler
-from tq.app.serialization.codecs import JsonCodec
+from tq.calls.definition import Definition
 from tq.model.divergence import Action, Divergence, encode_resolution
 from tq.model.enums import COMPLETE, FAIL, PAUSE
 from tq.protocol.outcomes import AttemptOutcome
+from tq.serialization.codecs import JsonCodec
+from tq.util.event_loop import is_async_callable
 from tq.worker.context import Context
 from tq.worker.executors.invoke import ainvoke, invoke
-from tq.worker.handlers import Handler, is_async_callable
+from tq.worker.handlers import Handler
 
 effects: list[Any] = []
 both_decorators = pytest.mark.parametrize("is_durable", [True, False], ids=["durable", "unchecked"])

@@ -29,7 +29,8 @@ from tq import (
     sleep,
     step,
 )
-from tq.app.workflows import submit
+from tq.calls import submit
+from tq.durable.replay.suspension import ActiveWait
 from tq.model.enums import Outcome
 from tq.protocol import messages as m
 from tq.statemachine.command_fields import is_wait
@@ -37,8 +38,6 @@ from tq.testing import MemoryBroker, memory_broker
 from tq.testing.worker import CrashInjector
 from tq.verdicts import Stopped
 from tq.worker.context import Context
-from tq.worker.durable.flush import aflush
-from tq.worker.durable.suspension import ActiveWait
 
 app = App(runtime="trio")
 done: list[Any] = []
@@ -566,7 +565,7 @@ async def is_cancelled_while_it_submits() -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(slow.task().aresult)
         await trio.lowlevel.checkpoint()
-        await aflush(current().step_log)  # The submission is sent as soon as its start record is stored.
+        await current().step_log.writer.aflush()  # The submission is sent as soon as its start record is stored.
         await app.handle(current().id).acancel()
 
 

@@ -27,9 +27,9 @@ from tests.support.error_table import (
 )
 from tests.support.step_errors import catch_around_step
 from tq import App, JsonCodec, RemoteError, Retry, TaskFailed, step
-from tq.app.durable.errors.describe import NODES_MAX, describe_error
-from tq.app.durable.errors.packed import pack_error
-from tq.app.durable.errors.restore import restore_error
+from tq.durable.errors.describe import NODES_MAX, describe_error
+from tq.durable.errors.packed import pack_error
+from tq.durable.errors.restore import restore_error
 from tq.model import step_record
 from tq.testing import inline
 

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from tq import App, sleep
+from tq.attempt.logger import get_log
 from tq.testing import assert_replays, memory_broker, warning_log
 from tq.util import submission_log
 from tq.util.warn_once import OnceLogger
-from tq.worker.logger import get_log
 
 
 @pytest.fixture

@@ -31,7 +31,7 @@ from tq import (
     sleep,
     step,
 )
-from tq.app.durable.continue_as_new import find_ids
+from tq.app.continue_as_new import find_ids
 from tq.testing import MemoryBroker, memory_broker
 
 pytestmark = pytest.mark.usefixtures("unchecked_histories")  # The plain tasks stand for those of earlier releases.

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tq.app.durable.errors.credentials import mask_value
+from tq.durable.errors.packed import mask_value
 from tq.util.credential_headers import mask_headers
 
 KEPT = [

@@ -33,10 +33,10 @@ from tq import (
     sleep,
     step,
 )
+from tq.durable.replay import warnings
+from tq.durable.replay.step_log import StepLog
 from tq.testing import inline, memory_broker
 from tq.util.warn_once import OnceLogger
-from tq.worker.durable import mistakes
-from tq.worker.durable.step_log import StepLog
 
 START = datetime(2031, 5, 1, tzinfo=UTC)
 YEAR = timedelta(days=365)
@@ -668,7 +668,7 @@ def test_concurrent_results_each_get_the_time_of_their_own_record(monkeypatch) -
 
 @pytest.mark.parametrize("options", [{"retry": Retry(max_attempts=1)}, {"give_up_on": TimeoutError}])
 def test_reading_is_not_reported_if_no_retry_follows(options, caplog, monkeypatch) -> None:
-    monkeypatch.setattr(mistakes, "_FINAL_AFTER_READING", OnceLogger())
+    monkeypatch.setattr(warnings, "_FINAL_AFTER_READING", OnceLogger())
     app = App()
 
     @app.durable_task(name="job", **options)
@@ -723,7 +723,7 @@ def raise_after_reading(ending: str, error: Exception) -> None:
 
 @pytest.mark.parametrize("ending", ["retry after", "from None", "snooze", "from error", "same error", "fatal", "none"])
 def test_reading_that_ends_a_steps_retries_is_reported_once(ending: str, caplog, monkeypatch) -> None:
-    monkeypatch.setattr(mistakes, "_FINAL_AFTER_READING", OnceLogger())
+    monkeypatch.setattr(warnings, "_FINAL_AFTER_READING", OnceLogger())
     app = App()
 
     @step(name="send")

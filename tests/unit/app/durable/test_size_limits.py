@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from tq import App, Retry, TaskFailed, current, first, history_size, limits, patched, sleep, step
+from tq.durable.history import writer
 from tq.testing import memory_broker
-from tq.worker.durable import writer
 
 HOUR = 3600
 

@@ -11,13 +11,13 @@ from pydantic import BaseModel, PlainSerializer, PlainValidator, create_model
 
 from tests.support.set_values import NUMBERS, build_values
 from tq import App, Conflict, JsonCodec, Retry, current, group, sleep, step
-from tq.app.durable import sorted_keys
-from tq.app.durable.step_identity import StepIdentity
-from tq.app.identity import identify_value
-from tq.app.serialization import set_order
-from tq.app.serialization.set_order import SetOrder, ordering_sets
+from tq.calls.identity import identify_value
+from tq.durable.operations import fingerprints
+from tq.durable.operations.step_call import StepIdentity
 from tq.model import step_record
 from tq.model.exported_history import ExportedHistory
+from tq.serialization import set_order
+from tq.serialization.set_order import SetOrder, ordering_sets
 from tq.testing import inline, memory_broker
 
 # These strings collide in a small set with this process's hash seed.
@@ -50,7 +50,7 @@ all_codecs = pytest.mark.parametrize("codec", [None, Zipped(), Randomized()], id
 
 @pytest.fixture(autouse=True)
 def random_hash_seed(monkeypatch) -> None:
-    for module in (sorted_keys, set_order):
+    for module in (fingerprints, set_order):
         monkeypatch.setattr(module, "IS_SEED_FIXED", False)
 
 

@@ -13,7 +13,7 @@ from tq.model.enums import PART_HISTORY
 from tq.model.exported_history import ExportedHistory
 from tq.testing import memory_broker
 from tq.worker.attempts import side_channel
-from tq.worker.durable.dry_run import ReplayStatus, read_only, replay_history
+from tq.worker.dry_run import ReplayStatus, read_only, replay_history
 from tq.worker.handlers import LoadedApp
 
 SLOW_RETRY = Retry(backoff_base=60, cap=60)

@@ -22,14 +22,14 @@ import trio.testing
 
 from tests.unit.app.steps_rig import DurableTaskRig, Loop, UncheckedRig
 from tq import current
-from tq.app.durable.fingerprints import Fingerprint
-from tq.app.durable.step import step
+from tq.app.step import step
+from tq.attempt.state import WriteCallback
 from tq.client.models import Submitted
+from tq.durable.operations.fingerprints import Fingerprint
 from tq.errors import InternalError, InvalidRequest, InvalidState, TqError
 from tq.model import cbor, step_record
 from tq.model.enums import COMPLETE, FAIL, SNOOZE
 from tq.model.step_record import Kind
-from tq.worker.durable.writer import WriteCallback
 
 done: list[Any] = []
 """The side effects of the current test's steps."""

@@ -24,9 +24,9 @@ import trio
 
 from tests.unit.app.steps_rig import TASK_ID, DurableTaskRig, Loop
 from tq import current, sleep
-from tq.app.durable import effects
-from tq.app.durable.step import step
-from tq.app.durable.step_keys import digest
+from tq.app.step import step
+from tq.durable.operations import effects
+from tq.durable.operations.keys import digest
 from tq.model.enums import COMPLETE
 from tq.model.step_record import Kind, rows_finished_before
 from tq.runtime.trio_order import fifo_scheduling

@@ -11,12 +11,12 @@ import pytest
 from pydantic import Field, HttpUrl, PlainSerializer, SecretStr, create_model
 
 from tq import App, JsonCodec, current, sleep, step
-from tq.app.durable import stored_defaults
+from tq.durable.operations import stored_defaults
 from tq.model import step_record
 from tq.model.exported_history import ExportedHistory
 from tq.testing import inline, memory_broker
 from tq.util.warn_once import OnceLogger
-from tq.worker.durable.dry_run import read_only, replay_history
+from tq.worker.dry_run import read_only, replay_history
 from tq.worker.handlers import LoadedApp
 
 PRICE, HIGHER_PRICE = (int, 1000), (int, 1200)

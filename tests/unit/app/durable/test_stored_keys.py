@@ -17,9 +17,9 @@ import pydantic
 import pytest
 
 from tq import App, JsonCodec, current, group, sleep, step
-from tq.app.definition import TaskCall
-from tq.app.durable.fingerprints import Fingerprinter
-from tq.app.durable.step_keys import submit_key
+from tq.calls.definition import TaskCall
+from tq.durable.operations.fingerprints import Fingerprinter
+from tq.durable.operations.keys import submit_key
 from tq.model.task_spec import Spec
 from tq.statemachine.tasks.retention import content_hash
 from tq.testing import memory_broker

@@ -11,8 +11,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from tq import App, Fatal, Retry, TaskFailed, group, sleep, step
-from tq.app.durable import direct_calls
 from tq.client.operations import steps as client_steps
+from tq.durable.operations import wrong_calls
 from tq.testing import inline, memory_broker
 from tq.util.warn_once import OnceLogger
 
@@ -165,7 +165,7 @@ def test_compensations_share_one_read_of_a_long_history(work, monkeypatch):
 )
 @pytest.mark.usefixtures("lenient_histories")
 def test_direct_call_that_replays_repeat_is_reported_once(case, is_mistake, runtime, caplog, monkeypatch):
-    monkeypatch.setattr(direct_calls, "_REPEATED_CALLS", OnceLogger())
+    monkeypatch.setattr(wrong_calls, "_REPEATED_CALLS", OnceLogger())
     app = App(runtime=runtime)
 
     async def one() -> int:

@@ -5,9 +5,9 @@ import uuid
 import pytest
 
 from tq import App, PermissionDenied, Retry, TaskFailed, group
-from tq.app.durable.step_call import id_with_same_time
-from tq.app.durable.step_keys import digest
 from tq.broker.authz import child_retries
+from tq.durable.operations.keys import digest
+from tq.durable.operations.operation import id_with_same_time
 from tq.errors import InvalidState, NotFound
 from tq.model.child_ids import derive_child_id
 from tq.model.enums import FOLLOW, WAIT

@@ -17,7 +17,7 @@ import pytest
 from django.utils.functional import lazystr
 
 from tq import InvalidRequest, JsonCodec, RemoteError
-from tq.app.serialization.coercion import encode_coercing
+from tq.serialization.coercion import encode_coercing
 
 FRAME = pd.DataFrame({"a": [1.5, math.nan], "b": [1, 2]})
 NOW = datetime(2026, 1, 2, tzinfo=UTC)

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from tests.unit.app.shapes import ORDER, ROUND_TRIPS, Item, Order
-from tq.app.serialization.codecs import BYTES, CACHED_HINTS_MAX, JSON, Hints, JsonCodec
 from tq.errors import InvalidRequest
+from tq.serialization.codecs import BYTES, CACHED_HINTS_MAX, JSON, Hints, JsonCodec
 
 CODEC = JsonCodec()
 SEND = Hints(to=list[Any], body=str, order=Order)

@@ -17,7 +17,7 @@ import pytest
 from django.db.models import TextChoices
 
 from tq import App, InvalidRequest, JsonCodec, current, group, sleep, step
-from tq.app.serialization.coercion import encode_coercing
+from tq.serialization.coercion import encode_coercing
 from tq.testing import memory_broker
 
 CODEC = JsonCodec()

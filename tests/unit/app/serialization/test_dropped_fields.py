@@ -19,7 +19,7 @@ from pydantic import (
 from typing_extensions import TypedDict
 
 from tq import App, InvalidRequest, JsonCodec, Retry, group
-from tq.app.serialization.codecs import JSON, Hints
+from tq.serialization.codecs import JSON, Hints
 from tq.testing import memory_broker
 
 CODEC = JsonCodec()
@@ -203,7 +203,7 @@ def test_task_waits_for_a_newer_worker(route, old_cls, new_cls):
 
 
 def test_task_is_dead_after_a_day(monkeypatch):
-    monkeypatch.setattr("tq.worker.attempts.outcomes.NEWER_CODE_WAIT_MS", 1_000_000)
+    monkeypatch.setattr("tq.attempt.outcomes.NEWER_CODE_WAIT_MS", 1_000_000)
     old, new = Version(Old), Version(New)
     with memory_broker(lease=600) as broker:
         broker.use(new.app)

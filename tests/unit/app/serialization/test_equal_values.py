@@ -18,10 +18,10 @@ from pydantic import BaseModel, Field
 
 from tests.support.json_forms import json_codec
 from tq import App, InvalidRequest, JsonCodec, Retry, TaskFailed, sleep, step
-from tq.app.definition import TaskCall
-from tq.app.durable.fingerprints import Fingerprinter
-from tq.app.durable.step_keys import task_key
-from tq.app.serialization.coercion import encode_coercing
+from tq.calls.definition import TaskCall
+from tq.durable.operations.fingerprints import Fingerprinter
+from tq.durable.operations.keys import task_key
+from tq.serialization.coercion import encode_coercing
 from tq.testing import memory_broker
 
 ID = UUID(int=7)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.unit.app.shapes import Item
-from tq.app.serialization.error_text import format_location, json_type_name, short_repr, type_name, with_article
+from tq.serialization.error_text import format_location, json_type_name, short_repr, type_name, with_article
 
 
 def test_location_formatting() -> None:

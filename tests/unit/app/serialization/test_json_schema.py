@@ -10,7 +10,7 @@ from typing import Any, Literal
 import pydantic
 import pytest
 
-from tq.app.serialization.json_schema import build_schema
+from tq.serialization.json_schema import build_schema
 
 
 class Size(enum.Enum):

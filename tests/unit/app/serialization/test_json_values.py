@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tq.app.serialization.json_values import DEPTH_MAX, find_problem
+from tq.serialization.json_values import DEPTH_MAX, find_problem
 
 
 class Colour(enum.StrEnum):

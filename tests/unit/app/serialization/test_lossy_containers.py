@@ -10,7 +10,7 @@ from pydantic import BaseModel
 from starlette.datastructures import FormData
 
 from tq import App, InvalidRequest, JsonCodec, step
-from tq.app.serialization.coercion import encode_coercing
+from tq.serialization.coercion import encode_coercing
 from tq.testing import inline
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tq import InvalidRequest, JsonCodec
-from tq.app.serialization.codecs import Hints
+from tq.serialization.codecs import Hints
 from tq.web.api.exact_numbers import parse_fraction
 from tq.web.api.responses import loads
 from tq.web.api.tasks import Seconds, encode_json

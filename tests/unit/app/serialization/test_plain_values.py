@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from tq.app.serialization.json_values import ConversionError
-from tq.app.serialization.typed_json import build_converter
+from tq.serialization.json_values import ConversionError
+from tq.serialization.typed_json import build_converter
 
 
 @dataclasses.dataclass

@@ -10,7 +10,7 @@ import pydantic
 import pytest
 
 from tq import JsonCodec
-from tq.app.serialization.set_order import SetOrder, ordering_sets
+from tq.serialization.set_order import SetOrder, ordering_sets
 
 NUMBERS = range(1, 21)
 

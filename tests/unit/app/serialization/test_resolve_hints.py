@@ -10,8 +10,8 @@ import pytest
 
 from tests.unit.app import shapes
 from tests.unit.app.shapes import Item
-from tq.app.serialization.resolve_hints import resolve_hints
-from tq.app.serialization.typed_json import UnresolvedHint
+from tq.serialization.resolve_hints import resolve_hints
+from tq.serialization.typed_json import UnresolvedHint
 
 
 def plain(a: int, b: Item, c, d: str = None, *e: int, f: Later = 5, **g: str) -> list[Item]:  # type: ignore[no-untyped-def, assignment]  # noqa: RUF013

@@ -12,7 +12,7 @@ import attrs
 import pytest
 from pydantic import SecretStr
 
-from tq.app.serialization.roundtrip import find_difference
+from tq.serialization.roundtrip import find_difference
 
 
 @attrs.frozen

@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.json_forms import json_codec
 from tests.unit.app.shapes import ORDER, Cat, Colour, Dog, Email, Item, Level, Node, Order, Page, Point, UserId, Where
-from tq.app.serialization.codecs import JsonCodec
+from tq.serialization.codecs import JsonCodec
 
 ID = UUID(int=5)
 

@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 
 from tests.unit.app import shapes
 from tests.unit.app.shapes import ROUND_TRIPS, Cat, Colour, Dog, Item, Kitten, Level, Order, Page, Point, Where
-from tq.app.serialization.json_values import SCALARS, ConversionError
-from tq.app.serialization.typed_json import UnresolvedHint, build_converter, unwrap_hint
+from tq.serialization.json_values import SCALARS, ConversionError
+from tq.serialization.typed_json import UnresolvedHint, build_converter, unwrap_hint
 
 
 def travel(hint: Any, value: Any) -> Any:

@@ -26,10 +26,10 @@ import pytest
 
 from tests.unit.app import shapes
 from tq import App
-from tq.app.definition import BadResult, Definition
 from tq.app.invoke import make_handler
-from tq.app.serialization.codecs import JsonCodec
+from tq.calls.definition import BadResult, Definition
 from tq.errors import ConfigError, InvalidRequest
+from tq.serialization.codecs import JsonCodec
 from tq.worker.context import Context
 
 BERLIN = ZoneInfo("Europe/Berlin")

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from tests.unit.app.shapes import Cat, Colour, Dog, Level, UserId
-from tq.app.serialization.json_values import ConversionError
-from tq.app.serialization.resolve_field_types import evaluate_annotation
-from tq.app.serialization.typed_json import build_converter
-from tq.app.serialization.unions import is_union, union_members
+from tq.serialization.json_values import ConversionError
+from tq.serialization.resolve_field_types import evaluate_annotation
+from tq.serialization.typed_json import build_converter
+from tq.serialization.unions import is_union, union_members
 
 ID = uuid.UUID(int=1)
 

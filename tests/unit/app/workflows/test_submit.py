@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.app.shop import Shop
 from tq import After, Workflow, group, limits
-from tq.app.workflows import submit
+from tq.calls import submit
 
 FIRST = UUID("0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90")
 

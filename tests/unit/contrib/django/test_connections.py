@@ -21,8 +21,8 @@ from django.test import override_settings
 from tests.unit.contrib.django_site import FILES
 from tests.unit.worker.jobs import create_context
 from tq import App, Fatal, step
-from tq.app.durable import step_timeout
 from tq.contrib.django import Connections
+from tq.durable.operations import step_tries
 from tq.testing import inline, memory_broker
 from tq.worker.middleware import apply_middleware
 
@@ -256,9 +256,9 @@ def test_step_that_gets_no_pooled_connection_explains_the_pool_size(error, monke
     exec("def getconn(): wait()", pool)
     database = ConnectionHandler({"default": {"ENGINE": "django.db.backends.postgresql"}})["default"]
     monkeypatch.setattr(type(database), "pool", SimpleNamespace(**pool))
-    monkeypatch.setattr(step_timeout, "RealClock", lambda: SimpleNamespace(monotonic_ms=waiting.is_set))
+    monkeypatch.setattr(step_tries, "RealClock", lambda: SimpleNamespace(monotonic_ms=waiting.is_set))
     with pytest.raises(error, match="max_size"):
-        step_timeout.call_with_timeout(lambda: database.get_new_connection({}), error.__name__, 1, lambda: 0)
+        step_tries.call_with_timeout(lambda: database.get_new_connection({}), error.__name__, 1, lambda: 0)
     release.set()
     assert "max_size" in caplog.text
 

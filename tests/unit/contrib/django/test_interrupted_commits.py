@@ -19,12 +19,12 @@ from sqlalchemy.orm import Session
 from tests.unit.contrib.django_site import BACKEND
 from tests.unit.worker.jobs import create_attempt, create_context, request_stop
 from tq import Handlers, Stopped
-from tq.app.durable import step_timeout
+from tq.attempt import interrupt
 from tq.contrib.django import Connections, app, on_commit
 from tq.contrib.django.outbox import wake_relays
+from tq.durable.operations import step_tries
 from tq.runtime.commits import is_committing
 from tq.testing import memory_broker
-from tq.worker.executors import interrupt
 from tq.worker.executors.threads import ThreadExecutor
 
 
@@ -84,9 +84,9 @@ def stop_task(function, in_hook, _monkeypatch):
 
 
 def time_out_step(function, in_hook, monkeypatch):
-    monkeypatch.setattr(step_timeout, "RealClock", lambda: SimpleNamespace(monotonic_ms=in_hook.is_set))
+    monkeypatch.setattr(step_tries, "RealClock", lambda: SimpleNamespace(monotonic_ms=in_hook.is_set))
     with pytest.raises(TimeoutError):
-        step_timeout.call_with_timeout(function, "step", 1, lambda: 0)
+        step_tries.call_with_timeout(function, "step", 1, lambda: 0)
 
 
 def list_losses(caplog):

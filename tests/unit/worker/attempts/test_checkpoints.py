@@ -11,11 +11,11 @@ import trio
 import trio.testing
 
 from tq import limits
+from tq.attempt.interrupt import interrupt
+from tq.attempt.state import CheckpointCallback
 from tq.errors import InvalidRequest, PayloadTooLarge, StaleFence, TqError
 from tq.verdicts import Stopped
-from tq.worker.attempts.state import CheckpointCallback
 from tq.worker.context import Context
-from tq.worker.executors.interrupt import interrupt
 
 
 class FakeChannel:

@@ -10,13 +10,13 @@ import pytest
 from tests.unit.worker.executors.plain_handlers import plain
 from tests.unit.worker.jobs import create_context
 from tq import limits
+from tq.attempt.log_capture import LINES_MAX, WINDOW_MS, LogCapture
 from tq.auth import api_keys
 from tq.model.enums import COMPLETE, FAIL
 from tq.observability.log_format import escape_entry
 from tq.protocol.outcomes import LOG_BYTES_MAX, LOG_LINES_MAX, attach_log, build_error, split_log
 from tq.statemachine.views.failures import error_location
 from tq.system import RealRandom
-from tq.worker.attempts.log_capture import LINES_MAX, WINDOW_MS, LogCapture
 from tq.worker.context import Context
 from tq.worker.executors.invoke import invoke
 from tq.worker.log import admit_and_capture

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.unit.worker.rig import CoreRig, create_grant, only_message
+from tq.attempt.outcomes import outcome_of_crash, outcome_of_result
 from tq.errors import (
     Backpressure,
     BrokerUnavailable,
@@ -18,7 +19,6 @@ from tq.model.task_log import LOG_VALUE
 from tq.model.value_record import ValueWrite
 from tq.protocol import messages as m
 from tq.worker.attempts.log_channel import LOG_DROPPED_EVENT, READ_RETRY_MS, READ_WAIT_MS, WRITE_DELAY_MS
-from tq.worker.attempts.outcomes import outcome_of_crash, outcome_of_result
 
 GRANT_INDEX = 5  # The rig's claim replies have this index.
 

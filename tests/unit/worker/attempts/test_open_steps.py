@@ -11,14 +11,14 @@ import pytest
 
 from tests.unit.worker.rig import CoreRig, create_grant, only_message, task_id
 from tq import App, Fatal, Retry, current, step
+from tq.attempt.outcomes import STOPPED_OUTCOME
+from tq.durable.open_steps import StepTrackingPool
 from tq.model.enums import CANCELLED
 from tq.protocol import messages as m
 from tq.testing import memory_broker
-from tq.worker.attempts.open_steps import StepTrackingPool
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME
+from tq.util.running_task import CURRENT_STEP
 from tq.worker.attempts.tracker import OPEN_STEP_POLL_MS
 from tq.worker.context import CURRENT
-from tq.worker.durable.branches import CURRENT_STEP
 
 app = App()
 effects: list[str] = []

@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from tq import limits
+from tq.attempt.outcomes import Result, outcome_of_crash, outcome_of_error, outcome_of_result
 from tq.model.enums import COMPLETE, FAIL, SNOOZE
 from tq.protocol import messages as m
 from tq.protocol.codec import decode, encode
 from tq.protocol.outcomes import AttemptOutcome, build_error, build_failure
 from tq.verdicts import Fatal, RetryAfter, Snooze
-from tq.worker.attempts.outcomes import Result, outcome_of_crash, outcome_of_error, outcome_of_result
 
 
 def caught(error: BaseException, give_up_on: Any = None) -> AttemptOutcome:

@@ -3,8 +3,8 @@
 import pytest
 
 from tests.unit.worker.rig import CoreRig, create_grant, create_health, only_message, task_id
+from tq.attempt.outcomes import STOPPED_OUTCOME
 from tq.protocol import messages as m
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.attempts.tracker import SPARE_THREAD_EVENT, STOP_GRACE_MS, STUCK_EVENT
 from tq.worker.process_state.usage import UsageReporter
 

@@ -7,14 +7,14 @@ from types import SimpleNamespace
 import pytest
 
 from tests.unit.worker.rig import CoreRig, create_grant, only_message, task_id
+from tq.attempt.outcomes import STOPPED_OUTCOME
+from tq.durable.open_steps import StepTrackingPool, track_abandoned_thread
 from tq.errors import Unsupported
 from tq.protocol import messages as m
 from tq.protocol.outcomes import build_failure
-from tq.worker.attempts.open_steps import StepTrackingPool, track_abandoned_thread
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME
+from tq.util.running_task import CURRENT_STEP
 from tq.worker.attempts.undo_holds import RENEWAL_MS_MAX
 from tq.worker.context import CURRENT
-from tq.worker.durable.branches import CURRENT_STEP
 
 
 def start():

@@ -13,11 +13,11 @@ import trio
 
 from tests.unit.runtime.removal import remove
 from tq import App, Retry, sleep, step
+from tq.durable.replay.cancellations import has_loop_timeout, track_timeouts
 from tq.runtime import asyncio_tasks, asyncio_timers, coroutine_stacks, trio_scopes
 from tq.runtime.asyncio_timers import list_timers
 from tq.testing import memory_broker
 from tq.worker.context import CURRENT, Context
-from tq.worker.durable.loop_timers import has_loop_timeout, track_timeouts
 from tq.worker.executors.coroutines import TrioExecutor
 
 HOUR = 3600

@@ -13,9 +13,9 @@ import structlog
 import trio
 
 from tq import App, Retry, Snooze, TaskFailed, current, sleep, step
+from tq.durable.replay.warnings import FAILED_TRY_EVENT
 from tq.testing import memory_broker
 from tq.worker.attempts.tracker import STEP_OUTLIVED_EVENT
-from tq.worker.durable.advice import FAILED_TRY_EVENT
 
 app = App(runtime="trio")
 approval = app.promise("approval", bool)

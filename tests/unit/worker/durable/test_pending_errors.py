@@ -21,7 +21,7 @@ from tests.unit.app.durable.deployment import (
     work,
 )
 from tq import step
-from tq.worker.durable import branches
+from tq.durable.replay import branches
 
 BRANCHES = 100
 

@@ -13,11 +13,11 @@ import structlog.testing
 
 from tests.unit.worker.executors.fake_loop import Loop
 from tests.unit.worker.jobs import OutcomeRecorder, create_attempt, request_stop
+from tq.attempt.outcomes import STOPPED_OUTCOME
 from tq.errors import ResourceFailed
 from tq.model.enums import COMPLETE, FAIL
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import RunningAttempt
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context, current
 from tq.worker.executors.asyncio_loop import AsyncioExecutor
 from tq.worker.handlers import Handlers

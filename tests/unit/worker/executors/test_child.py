@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from tests.unit.worker.jobs import create_context
+from tq.attempt.outcomes import STOPPED
 from tq.errors import StaleFence, to_wire
 from tq.model.enums import COMPLETE, FAIL
-from tq.worker.attempts.outcomes import STOPPED
 from tq.worker.executors import pipe_protocol
 from tq.worker.executors.child import ProgressSender
 

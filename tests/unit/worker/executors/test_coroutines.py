@@ -11,10 +11,10 @@ import trio.testing
 
 from tests.unit.worker.jobs import OutcomeRecorder, create_attempt, request_stop
 from tq import step
+from tq.attempt.outcomes import STOPPED_OUTCOME
+from tq.durable.replay.branches import PREVIOUS_STEP_KEY
 from tq.model.enums import COMPLETE, FAIL
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context, current
-from tq.worker.durable.branches import PREVIOUS_STEP_KEY
 from tq.worker.executors.coroutines import LEAK_EVENT, TrioExecutor
 from tq.worker.handlers import Handlers
 

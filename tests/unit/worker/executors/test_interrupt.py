@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
+from tq.attempt.interrupt import cancel_interrupt, interrupt, interrupt_count, release_leaked_locks
 from tq.runtime.thread_interrupt import INJECTION
 from tq.util.interrupt_safe import new_lock
 from tq.verdicts import Stopped
-from tq.worker.executors.interrupt import cancel_interrupt, interrupt, interrupt_count, release_leaked_locks
 
 
 def test_thread_in_python_code_is_interrupted() -> None:
@@ -148,7 +148,7 @@ def test_interrupt_does_not_leak_the_logging_lock() -> None:
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 def test_interrupt_does_not_hang_thread_start(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
     for limit in ("POLLS_MAX", "DELAY_MS_MAX"):  # A busy machine may need longer than the default.
-        monkeypatch.setattr(f"tq.worker.executors.interrupt.{limit}", 100_000)
+        monkeypatch.setattr(f"tq.attempt.interrupt.{limit}", 100_000)
     # No thread may be freed, because Python would discard an interrupt in the callback of its weak reference.
     gc.disable()
     request.addfinalizer(gc.enable)

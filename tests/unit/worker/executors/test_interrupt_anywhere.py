@@ -22,11 +22,11 @@ from tests.unit.client.fake_broker import FakeBroker, reply_created
 from tests.unit.client.positions import PACKAGE_DIR, SAMPLE_SIZE, inject_at
 from tests.unit.worker.jobs import create_attempt, request_stop
 from tq import App, step
-from tq.app.serialization.codecs import JsonCodec
 from tq.model.enums import COMPLETE
 from tq.observability import log_setup
 from tq.observability.log_bridge.failure_guard import never_raising
 from tq.protocol import messages as m
+from tq.serialization.codecs import JsonCodec
 from tq.system import RealClock
 from tq.verdicts import Stopped
 from tq.worker import log as worker_log

@@ -12,13 +12,13 @@ import trio
 
 from tests.unit.worker.executors.plain_handlers import plain
 from tests.unit.worker.jobs import create_context
+from tq.attempt import forks
+from tq.attempt.outcomes import STOPPED_OUTCOME
 from tq.model.enums import COMPLETE, FAIL
 from tq.protocol.outcomes import AttemptOutcome
 from tq.verdicts import Stopped
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context, current
 from tq.worker.executors.invoke import ainvoke, invoke
-from tq.worker.process_state import forks
 
 
 async def on_trio(

@@ -17,17 +17,16 @@ import trio
 
 from tests.unit.worker.jobs import OutcomeRecorder, create_attempt, request_stop
 from tests.unit.worker.process_handlers import HANDLERS
+from tq.attempt.inputs import Inputs, PageCallback
+from tq.attempt.outcomes import CRASHED, MISMATCHED, STOPPED, STOPPED_OUTCOME
+from tq.attempt.state import CheckpointCallback, Row, WriteResult
+from tq.durable.replay.step_log import StepLog
 from tq.errors import ResourceFailed, StaleFence, TqError
 from tq.model.enums import COMPLETE, FAIL, UNSTARTED
 from tq.model.step_record import Kind, decode
 from tq.sim.random import SeededRandom
 from tq.worker.attempts.attempt import RunningAttempt, StopReason
-from tq.worker.attempts.inputs import Inputs, PageCallback
-from tq.worker.attempts.outcomes import CRASHED, MISMATCHED, STOPPED, STOPPED_OUTCOME
-from tq.worker.attempts.state import CheckpointCallback
 from tq.worker.context import Context
-from tq.worker.durable.step_log import StepLog
-from tq.worker.durable.writer import Row, WriteResult
 from tq.worker.executors.processes import ChildSettings, ProcessExecutor
 from tq.worker.executors.recycling import NO_RECYCLING, RecyclingLimits
 

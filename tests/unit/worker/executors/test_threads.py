@@ -13,10 +13,10 @@ from tests.unit.client.positions import inject_at
 from tests.unit.worker.executors.fake_loop import Loop
 from tests.unit.worker.jobs import OutcomeRecorder, create_attempt, request_stop
 from tq import Fatal, Snooze
+from tq.attempt.outcomes import STOPPED_OUTCOME
 from tq.model.enums import COMPLETE, FAIL
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import RunningAttempt
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context
 from tq.worker.executors.threads import HandlerThread, ThreadExecutor
 from tq.worker.handlers import Handlers

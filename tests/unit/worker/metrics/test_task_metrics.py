@@ -9,10 +9,10 @@ import pytest
 
 from tests.unit.worker.rig import CoreRig, create_grant, create_health
 from tq import App
+from tq.attempt.outcomes import STOPPED_OUTCOME, outcome_of_crash
 from tq.model.enums import COMPLETE, SNOOZE, UNSTARTED
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AttemptOutcome, build_failure
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_crash
 from tq.worker.attempts.tracker import STOP_GRACE_MS
 from tq.worker.metrics import task_metrics
 from tq.worker.metrics.task_metrics import TaskMetrics, list_expected_labels

@@ -15,6 +15,7 @@ from tests.unit.app.durable.random_programs.interpreter import CHILD_QUEUE, EXEC
 from tests.unit.app.durable.random_programs.runtimes import AsyncioRuntime, Runtime, ThreadRuntime, TrioRuntime
 from tests.unit.statemachine.driver import id_of
 from tq import current
+from tq.attempt.state import Row, WriteCallback
 from tq.client import specs
 from tq.errors import StaleFence
 from tq.model import signal_record, step_record
@@ -25,7 +26,6 @@ from tq.statemachine import commands as c
 from tq.statemachine.views import queries
 from tq.verdicts import Stopped
 from tq.worker.context import Context
-from tq.worker.durable.writer import Row, WriteCallback
 
 if TYPE_CHECKING:
     from tests.unit.app.durable.random_programs.case import Case

@@ -17,9 +17,9 @@ import pytest
 import trio
 
 from tests.unit.app.durable.virtual_time import RUN_S_MAX, run_without_loop
+from tq.durable.replay import sequencer
 from tq.protocol.outcomes import AttemptOutcome
 from tq.worker.context import Context
-from tq.worker.durable import sequencer
 from tq.worker.executors.invoke import ainvoke, invoke
 from tq.worker.handlers import Handler
 

@@ -1,0 +1,160 @@
+"""Lets a handler wait for the broker to store a checkpoint, or to send more dependency results or step history.
+
+The context's channel sends the request and later calls back with the result.
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Callable
+from typing import Any, Final
+
+from tq.attempt import forks
+from tq.attempt.inputs import Page
+from tq.attempt.interruptible_wait import InterruptibleWait
+from tq.attempt.state import AttemptState
+from tq.errors import InvalidRequest, InvalidState, TqError
+from tq.protocol.outcomes import check_checkpoint
+from tq.util.event_loop import current_loop_library
+
+_request_numbers: Final = itertools.count(1)
+"""Request numbers. They increase over the life of the process, and therefore within each attempt."""
+
+
+def save_checkpoint(context: AttemptState, data: bytes | None) -> None:
+    """Validate a checkpoint, send it to the broker, and block until it is stored.
+
+    The wait is registered with the attempt, so that a cancellation can interrupt it. Outside a worker there is no
+    channel to a broker, and the checkpoint is only kept in memory.
+    """
+    raw = _validate_checkpoint(data)
+    if current_loop_library():
+        raise InvalidRequest(
+            "cannot call `checkpoint()` on an event loop, because it would block every handler on that loop. Use "
+            "`await ctx.acheckpoint(data)` instead."
+        )
+    channel = context.channel
+    if channel is not None:
+        wait = InterruptibleWait()
+        waits = context.side_state.blocked_waits
+        waits.append(wait)
+        try:
+            # Each request gets a unique number. The channel calls `wait.resolve` when the broker has responded.
+            channel.save_checkpoint(context, next(_request_numbers), raw, wait.resolve)
+            wait.wait()
+        finally:
+            waits.remove(wait)
+    context.checkpoint_data = raw
+
+
+def fetch_page(context: AttemptState, cursor: bytes, *, is_step_log: bool = False) -> Page:
+    """Fetch the page at ``cursor`` of the results of the task's dependencies, and block until it arrives.
+
+    With ``is_step_log``, the page comes from the task's step history instead.
+    """
+    if current_loop_library():
+        raise InvalidRequest(
+            "cannot fetch the next page of dependency results, because that would block the event loop. Declare the "
+            "parameter as `AsyncIterable` or `list`."
+        )
+    assert context.channel is not None, "fetching another page requires a channel to the broker"
+    wait = InterruptibleWait()
+    results: list[Page] = []
+
+    def on_page(page: Page | TqError) -> None:
+        if not isinstance(page, TqError):
+            results.append(page)
+        wait.resolve(page if isinstance(page, TqError) else None)
+
+    # Cancelling the attempt wakes every wait in this list, so that the worker can stop the thread.
+    waits = context.side_state.blocked_waits
+    waits.append(wait)
+    try:
+        context.channel.fetch_page(context, next(_request_numbers), cursor, on_page, is_step_log)
+        wait.wait()
+    finally:
+        waits.remove(wait)
+    return results[0]
+
+
+async def afetch_page(context: AttemptState, cursor: bytes, *, is_step_log: bool = False) -> Page:
+    """Fetch the next page of the task's dependency results or step history, without blocking the event loop."""
+    assert context.channel is not None, "fetching another page requires a channel to the broker"
+    # The response can arrive on another thread. `post` runs a function on this event loop from there.
+    event, post = create_loop_event()
+    results: list[Page | TqError] = []
+
+    def on_page(page: Page | TqError) -> None:
+        results.append(page)
+        try:
+            post(event.set)
+        except RuntimeError:  # The event loop has closed, so nothing is waiting.
+            return
+
+    context.channel.fetch_page(context, next(_request_numbers), cursor, on_page, is_step_log)
+    await event.wait()
+    page = results[0]
+    if isinstance(page, TqError):
+        raise page
+    return page
+
+
+async def asave_checkpoint(context: AttemptState, data: bytes | None) -> None:
+    """Validate a checkpoint, send it to the broker, and wait on trio or asyncio until it is stored."""
+    raw = _validate_checkpoint(data)
+    channel = context.channel
+    if channel is not None:
+        event, post = create_loop_event()
+        errors: list[TqError | None] = []
+
+        def done(error: TqError | None) -> None:
+            errors.append(error)
+            try:
+                post(event.set)
+            except RuntimeError:  # The event loop has closed, so nothing is waiting.
+                return
+
+        channel.save_checkpoint(context, next(_request_numbers), raw, done)
+        await event.wait()
+        if errors[0] is not None:
+            raise errors[0]
+    context.checkpoint_data = raw
+
+
+def create_loop_event() -> tuple[Any, Callable[[Callable[[], None]], object]]:
+    """Return a new event of the current event loop, and a function that schedules a call on that loop from any thread.
+
+    Each library is imported only when its loop is running.
+    """
+    if current_loop_library() == "trio":
+        import trio
+
+        thread_id, token = threading.get_ident(), trio.lowlevel.current_trio_token()
+
+        def post(function: Callable[[], object]) -> None:
+            if threading.get_ident() == thread_id:
+                # Already on the loop. Going through its wakeup pipe would cost as much as all the other work.
+                function()
+            else:
+                token.run_sync_soon(function)
+
+        return trio.Event(), post
+    import asyncio
+
+    return asyncio.Event(), asyncio.get_running_loop().call_soon_threadsafe
+
+
+def _validate_checkpoint(data: bytes | None) -> bytes | None:
+    """Return the checkpoint as bytes, or raise if it has the wrong type or size, or if this process is a fork."""
+    if forks.is_forked():
+        raise InvalidState(
+            "cannot save a checkpoint from a process that a handler forked. Save it in the handler's own process."
+        )
+    if data is None:
+        return None
+    if not isinstance(data, (bytes, bytearray, memoryview)):
+        raise InvalidRequest.of("data", data, "must be bytes, or None to delete the checkpoint")
+    raw = bytes(data)
+    check_checkpoint(raw)
+    return raw

@@ -1,0 +1,66 @@
+"""The worker's own logger.
+
+The application may configure structlog for its own lines. The worker's lines keep their original configuration.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from tq.attempt.info import AttemptInfo
+
+LOGGER_NAME = "tq.worker"
+FAILED_EVENT = "attempt failed"
+
+_summaries: list[Callable[[str, str], bool]] = []
+
+
+class _State:
+    log: Any = None
+
+
+def get_log() -> Any:
+    """Return the worker's own logger.
+
+    Inside a ``pinned_logger`` block, this is a saved logger that the application's logging configuration cannot change.
+    """
+    return _get_structlog_logger() if _State.log is None else _State.log
+
+
+@contextmanager
+def pinned_logger(log: Any = None) -> Iterator[None]:
+    """Pin the worker's logger to ``log`` or to the current structlog configuration, which the app may then change."""
+    # A structlog logger normally reads the configuration lazily. ``bind`` returns one with the current configuration.
+    previous, _State.log = _State.log, _get_structlog_logger().bind() if log is None else log
+    try:
+        yield
+    finally:
+        _State.log = previous
+
+
+@contextmanager
+def summarizing_retries(covers: Callable[[str, str], bool]) -> Iterator[None]:
+    """Make an embedded worker log a retried failure at debug level if ``covers(task ID, error type)`` is true."""
+    _summaries.append(covers)
+    try:
+        yield
+    finally:
+        _summaries.remove(covers)
+
+
+def is_summarized(event: str, fields: Mapping[str, Any]) -> bool:
+    is_retried = event == FAILED_EVENT and fields.get("state") != "dead"
+    return is_retried and any(covers(fields["id"], fields["error"].partition(":")[0]) for covers in _summaries.copy())
+
+
+def _get_structlog_logger() -> Any:
+    import structlog  # An embedded worker pins another logger, and does not need this package.
+
+    return structlog.get_logger(LOGGER_NAME)
+
+
+def warn(context: AttemptInfo, event: str, **fields: object) -> None:
+    """Log a warning about the running task."""
+    get_log().warning(event, task_id=context.id, type=context.type, **fields)

@@ -1,0 +1,123 @@
+"""The base class of ``Context`` at run time. ``tq.worker.context`` explains why type checkers do not see it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from operator import attrgetter
+from typing import Any, Final, NoReturn
+
+from tq.attempt.outcomes import PermanenceCheck, outcome_of_error
+from tq.attempt.programming_errors import end_at_programming_error
+from tq.attempt.state import LAZY_INIT_LOCK, AttemptState
+from tq.durable.history.rules import LOW_LEVEL_RULE, HistoryRule
+from tq.model.enums import RUN_HEADER
+from tq.protocol.outcomes import AttemptOutcome
+from tq.util.running_task import CURRENT_CONTEXT, CURRENT_STEP
+from tq.verdicts import Stopped
+lazy from tq.durable.replay.step_log import StepLog
+
+__all__ = [
+    "CURRENT",
+    "LOW_LEVEL_RULE",
+    "DurableContext",
+    "HistoryRule",
+    "context_outside_step",
+    "is_last_attempt",
+    "outcome_of_attempt",
+    "unrecorded",
+]
+
+
+class DurableContext(AttemptState):
+    """An attempt's state together with its step history."""
+
+    __slots__ = ("history_rule", "step_log", "stream_publisher")
+
+    step_log: StepLog | None  # The step history, or None while the task has none.
+    stream_publisher: Any  # The app's `StreamPublisher`. Without one, partial results are discarded.
+    history_rule: HistoryRule
+
+    # The API reference of 0.14.0 lists these names.
+    memory = property(attrgetter("step_log"))
+    submitted = property(attrgetter("early_submissions"))
+
+    @property
+    def id_seed(self) -> bytes:
+        """The seed from which the IDs of steps and child tasks are derived.
+
+        A task that continues as new restarts under the same task ID. The seed therefore includes the number of its run
+        (``RUN_HEADER``), so that each run gets different IDs.
+        """
+        return self.id_bytes + self.headers.get(RUN_HEADER, "").encode()
+
+    def stop_with(self, verdict: Exception) -> NoReturn:
+        """Interrupt the handler, and end the attempt as if it had raised ``verdict``, whatever it does next."""
+        self.verdict = verdict
+        if self.step_log is not None:
+            self.step_log.sequencer.stop()
+        raise Stopped
+
+    def children_to_cancel(self) -> list[Any] | None:
+        """Return the body of the WAIT outcome that lists the tasks to cancel along with this one, or None."""
+        return None if self.step_log is None else self.step_log.waits.children_to_cancel()
+
+    def ensure_step_log(self) -> StepLog:
+        """Return the task's step history, creating it on first use."""
+        if self.step_log is not None:
+            return self.step_log
+        with LAZY_INIT_LOCK:
+            if self.step_log is None:
+                step_log = StepLog(self, None)
+                step_log.apply_rule(self.history_rule)
+                self.step_log = step_log
+            return self.step_log
+
+
+CURRENT: Final[ContextVar[DurableContext]] = CURRENT_CONTEXT
+"""The context of the running attempt."""
+
+
+def is_last_attempt(context: DurableContext) -> bool:
+    """Return whether a failure of this attempt would use up the task's ``max_attempts``.
+
+    A durable task's attempt count is reset when the task records progress in its steps. An attempt that has recorded
+    progress therefore counts as attempt 1.
+    """
+    return (1 if _has_progressed(context) else context.attempt) >= context.max_attempts
+
+
+def outcome_of_attempt(
+    error: BaseException, context: DurableContext, give_up_on: PermanenceCheck | None
+) -> AttemptOutcome:
+    """Return the outcome for an exception that ends the attempt, according to the task's retry policy."""
+    outcome = outcome_of_error(error, give_up_on)
+    if context.side_state.has_no_attempts_for_bugs and not _has_progressed(context):
+        return end_at_programming_error(outcome, error)
+    return outcome
+
+
+def _has_progressed(context: DurableContext) -> bool:
+    return (context.step_log is not None and context.step_log.has_progressed) or context.side_state.has_child_progressed
+
+
+def context_outside_step() -> DurableContext | None:
+    """Return the running task's context, or None outside a task or inside a step.
+
+    A step reruns entirely or not at all, so nothing inside a step is recorded separately.
+    """
+    return None if CURRENT_STEP.get() is not None else CURRENT.get(None)
+
+
+@contextmanager
+def unrecorded(step_id: bytes) -> Iterator[None]:
+    """Treat the block as the inside of a step, because a replay does not run it.
+
+    A middleware or log handler may submit a task there. A replay would pause if the step history recorded that.
+    """
+    token = CURRENT_STEP.set(lambda: step_id)
+    try:
+        yield
+    finally:
+        CURRENT_STEP.reset(token)

@@ -1,0 +1,228 @@
+"""Stops a task at a call that would skip or repeat work, such as a step without ``await``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from functools import partial
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from tq.attempt.logger import warn
+from tq.attempt.programming_errors import MISPLACED, misplaced_call_error
+from tq.calls.definition import Definition
+from tq.durable.context import CURRENT, DurableContext, context_outside_step
+from tq.durable.operations.pauses import pause_at
+from tq.durable.replay.branches import STARTED_OPERATIONS
+from tq.errors import InvalidState
+from tq.runtime.discarded_result import Discarded, is_result_discarded, notify_if_dropped
+from tq.util.running_task import CURRENT_STEP
+from tq.util.warn_once import OnceLogger
+from tq.verdicts import Stopped
+lazy from tq.durable.replay.call_sites import current_site
+
+if TYPE_CHECKING:
+    from tq.durable.replay.call_sites import CallSite
+
+_OLD_MISTAKES: Final = OnceLogger()
+
+
+def refuse(
+    context: DurableContext,
+    name: str,
+    message: str,
+    site: CallSite | None = None,
+    *,
+    can_raise: bool = True,
+    is_discarded: bool = False,
+) -> None:
+    """Stop a task at a mistake in its call of ``name``. ``site`` defaults to the application's current line.
+
+    A strict history pauses. Any other history may already depend on the mistake, so it is only logged. Code that is not
+    replayed, as in a step or in a task without a history, receives ``InvalidState``.
+
+    After a call that ``is_discarded``, the code can continue to its next operation, which lets running steps finish.
+    """
+    step_log, error, site = context.step_log, InvalidState(message, detail={MISPLACED: True}), site or current_site()
+    is_replayed = step_log is not None and CURRENT_STEP.get() is None
+    if step_log is not None and is_replayed and step_log.history.is_strict:
+        # A blocking call cannot wait for running steps, so a task group would cancel them at every try on a timer.
+        is_bug = can_raise and not is_discarded and not step_log.is_idle()
+        if pause_at(step_log, name, error, site=site, is_bug=is_bug) and context.channel is not None:
+            context.channel.suspend(context)
+        if can_raise and (step_log.is_idle() or not is_discarded):
+            raise Stopped
+    elif can_raise and (step_log is None or step_log.history.is_strict):
+        raise error
+    else:
+        _OLD_MISTAKES.warn((context.type, name, site), "tq: in task %s at %s, %s", context.type, site, message)
+
+
+def check_submitted(context: DurableContext, name: str, caller: FrameType) -> None:
+    """Refuse the call if the frame ``caller`` discards the result of ``name.task(...)``, which submits nothing."""
+    if is_result_discarded(caller) is Discarded.YES:
+        message = (
+            f"the result of `{name}.task(...)` is discarded, so nothing was submitted. Await it, or call its "
+            "`result()` or `submit()` method."
+        )
+        refuse(context, name, message, is_discarded=True)
+
+
+def check_awaited(context: DurableContext, name: str, caller: FrameType, coroutine: Coroutine[Any, Any, Any]) -> bool:
+    """Refuse the call if ``caller`` discards the coroutine of the step ``name``. Return whether it may do so."""
+    discarded = is_result_discarded(caller)
+    if discarded is Discarded.YES:
+        coroutine.close()
+        refuse(context, name, _describe_unawaited(name), is_discarded=True)
+    elif discarded is Discarded.PERHAPS:
+        notify_if_dropped(caller, coroutine, partial(refuse, context, name, _describe_unawaited(name), can_raise=False))
+    return discarded is not Discarded.NO
+
+
+def check_all_awaited(context: DurableContext) -> None:
+    """Refuse to complete a task whose function has returned without awaiting one of its steps."""
+    if context.step_log is not None and (forgotten := context.step_log.unstarted_steps.find_forgotten()) is not None:
+        refuse(context, forgotten.name, _describe_unawaited(forgotten.name), forgotten.site)
+
+
+def _describe_unawaited(name: str) -> str:
+    return f"step {name} was never awaited, so it did not run. Write `await {name}(...)` in an `async def` function."
+
+
+if TYPE_CHECKING:
+    pass
+
+
+def require_await[T](name: str, caller: FrameType, coroutine: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+    """Return the coroutine of the function ``name``, or raise ``InvalidState`` if ``caller`` is about to discard it.
+
+    If that is uncertain, and the coroutine is then discarded, the attempt fails before it runs another step.
+    """
+    discarded = is_result_discarded(caller)
+    if discarded is Discarded.NO:
+        return coroutine
+    message = (
+        f"`{name}()` was called without `await` in {caller.f_code.co_qualname}, so the task would not wait. On an "
+        f"event loop, write `await {name}(...)`."
+    )
+    if discarded is Discarded.YES:
+        coroutine.close()
+        raise misplaced_call_error(message)
+    notify_if_dropped(caller, coroutine, partial(_fail_attempt, message))
+    return coroutine
+
+
+def _fail_attempt(message: str) -> None:
+    writer = CURRENT.get().ensure_step_log().writer
+    with writer.lock:
+        writer.fail_attempt(InvalidState(message))
+
+
+# ---- Direct calls of tasks ---------------------------------------------------------------------------
+# Stops a durable task that calls another task directly, outside a step, because every replay would repeat the call.
+#
+# A history that is not strict may already have the steps of such a call. It gets a warning instead, once a call has
+# ended without starting any durable operation.
+
+
+_REPEATED_CALLS: Final = OnceLogger()
+
+
+def is_replayed_call(definition: Definition) -> bool:
+    """Return whether each replay of the running task would repeat a direct call of this task."""
+    context = context_outside_step()
+    if context is None or context.step_log is None or not context.step_log.is_durable:
+        return False
+    # A durable task is written to be replayed. Other code that collects operations may store the outcome itself.
+    return not definition.is_durable and not STARTED_OPERATIONS.get()
+
+
+def call_watched[R](definition: Definition, function: Callable[[], R]) -> R:
+    """Make a direct call of a task if the caller's history allows that."""
+    caller = CURRENT.get()
+    if definition.is_async:
+        return cast("R", _await_watched(caller, definition.name, function, current_site()))
+    _refuse_if_strict(caller, definition.name)
+    with _watching(caller, definition.name):
+        return function()
+
+
+async def _await_watched(caller: DurableContext, name: str, function: Callable[[], Any], site: CallSite | None) -> Any:
+    try:
+        _refuse_if_strict(caller, name, site)
+    except Stopped:
+        await caller.ensure_step_log().finish_running_steps()
+        raise
+    with _watching(caller, name):
+        return await function()
+
+
+def _refuse_if_strict(caller: DurableContext, name: str, site: CallSite | None = None) -> None:
+    if caller.ensure_step_log().history.is_strict:
+        message = (
+            f"task {name} is called directly, outside a step, so every replay would repeat its effects. Use its "
+            "`.task(...)` to run it as a child task, or call it in a step. If all of its effects are in steps, call "
+            "its `.function(...)`."
+        )
+        refuse(caller, name, message, site)
+
+
+@contextmanager
+def _watching(caller: DurableContext, name: str) -> Iterator[None]:
+    operations: list[str] = []
+    token = STARTED_OPERATIONS.set((*STARTED_OPERATIONS.get(), operations))
+    try:
+        yield
+    except GeneratorExit:  # The garbage collector closes a coroutine in another context, where the token is invalid.
+        raise
+    except BaseException:
+        STARTED_OPERATIONS.reset(token)
+        raise
+    STARTED_OPERATIONS.reset(token)
+    if operations:
+        return
+    _REPEATED_CALLS.warn(
+        (caller.type, name),
+        "tq: durable task %s calls task %s directly, outside a step, so every replay repeats the call and its "
+        "effects. Use its `.task(...)` to run it as a child task, or call it in a step. If it has no effects, call "
+        "its `.function(...)` to avoid this warning.",
+        caller.type,
+        name,
+    )
+
+
+# ---- Calls that come too late to run -----------------------------------------------------------------
+
+
+SKIPPED_NAMES_MAX: Final = 100
+
+
+def check_not_dropped(context: DurableContext, name: str) -> None:
+    """Warn if the step or wait ``name`` is reached after the task function has already returned.
+
+    That happens in a coroutine or thread (a "branch") that the function started but did not wait for. Its remaining
+    work will never be done.
+    """
+    waits = None if context.step_log is None else context.step_log.waits
+    # This flag is set when the task function returns. It is cleared here, so that each run warns only once.
+    if waits is not None and waits.reports_dropped_branch:
+        waits.reports_dropped_branch = False
+        hint = "await the branch before the task function returns, or cancel it if it is no longer needed."
+        warn(context, "task function returned before one of its branches, which was dropped", step=name, hint=hint)
+
+
+def check_not_skipped(context: DurableContext, name: str) -> None:
+    """Warn if an attempt that was told to stop calls the step or submission ``name``, as a ``finally`` block does.
+
+    A task that is suspended, is paused or has lost its lease makes the call again when it resumes.
+    """
+    log = context.step_log
+    if not context.cancelled or context.lost or log is None or log.is_stopping or log.is_dry_run:
+        return
+    if name not in log.skipped_names and len(log.skipped_names) < SKIPPED_NAMES_MAX:
+        log.skipped_names.add(name)
+        hint = (
+            "no step starts after a cancellation, deadline, timeout or forced shutdown, even in `finally`, unless the "
+            "task is retried. If this step cleans up, declare it as a compensation with `@step(undo=...)`."
+        )
+        warn(context, "step was skipped, because its task is being stopped", step=name, hint=hint)

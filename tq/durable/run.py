@@ -1,0 +1,285 @@
+"""The worker's interface to durable execution: starts a run, and ends it once its records are stored.
+
+A *run* is one attempt's execution of a task that has a step log. The worker calls ``load_history`` before the handler,
+``fail_run`` if the handler raises, and ``finish_run`` afterwards. If it stops waiting for the handler, it reports
+``stopping_outcome``. The blocking variants use ``InterruptibleWait``, so the handler can be stopped while it waits.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable
+from contextvars import copy_context
+from typing import Any
+
+from tq import limits
+from tq.attempt.checkpoints import afetch_page, fetch_page
+from tq.attempt.outcomes import MISMATCHED, STOPPED_OUTCOME, PermanenceCheck, is_futile, outcome_of_error
+from tq.durable.context import DurableContext, is_last_attempt, outcome_of_attempt
+from tq.durable.replay.branches import enter_function
+from tq.durable.replay.cancellations import track_timeouts, track_trio_timeouts
+from tq.durable.replay.sequencer import CHECK, Sequencer
+from tq.durable.replay.step_errors import ErrorPause
+from tq.durable.replay.step_log import StepLog
+from tq.durable.replay.warnings import warn_snooze_after_final_error
+from tq.model import handover_record, step_record
+from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, SNOOZE, WAIT
+from tq.model.failure_facts import FailureFacts
+from tq.model.legacy_text import REPLAYED_ERROR
+from tq.model.reports import LimitedBody
+from tq.protocol.outcomes import AttemptOutcome, FailureBody
+from tq.util.event_loop import current_loop_library
+from tq.verdicts import Stopped
+
+__all__ = [
+    "ErrorPause",
+    "StepLog",
+    "acheck_failed_attempts",
+    "afinish_run",
+    "aload_history",
+    "check_failed_attempts",
+    "enter_function",
+    "fail_run",
+    "finish_run",
+    "load_history",
+    "stopping_outcome",
+    "track_timeouts",
+    "track_trio_timeouts",
+]
+
+
+def load_history(step_log: StepLog) -> None:
+    """Decode the page of history that arrived with the task, and fetch any further pages from the broker."""
+    step_log.load_granted()
+    while step_log.cursor is not None:
+        step_log.load_page(*fetch_page(step_log.context, step_log.cursor, is_step_log=True))
+
+
+async def aload_history(step_log: StepLog) -> None:
+    """Load the task's complete step history before its function starts, without blocking the event loop."""
+    step_log.load_granted()
+    while step_log.cursor is not None:
+        step_log.load_page(*await afetch_page(step_log.context, step_log.cursor, is_step_log=True))
+
+
+def fail_run(
+    context: DurableContext, step_log: StepLog, error: BaseException, give_up_on: PermanenceCheck | None
+) -> tuple[BaseException, AttemptOutcome]:
+    """Return the exception that decides the outcome of a run whose function has raised ``error``, and that outcome."""
+    # The function may catch a step's final `Snooze` in its next run, so it fails only when a run has changed nothing.
+    if step_log.has_only_replayed and not step_log.is_dry_run:
+        error = step_log.errors.replace_final_snooze(error)
+    # If the error is a step's stored error, explain why retrying the task will not help.
+    name = step_log.errors.final_step_of(error)
+    if name is not None:
+        error.add_note(
+            f"{REPLAYED_ERROR}`{name}`, because the task continued after it. Retries replay the error and do not call "
+            "the step again. Use `@step(retry=...)` to retry the step, or `tq run-again` to rerun the task."
+        )
+    # A step's error reaches the task as a copy of the stored error. The `give_up_on` predicate, which decides whether a
+    # failure is permanent, needs the original exception with all its attributes.
+    original = step_log.errors.original_of(error)
+    kind, body = outcome_of_attempt(original, context, give_up_on)
+    if kind == SNOOZE:  # The function may decide differently next time, so this snooze is only reported.
+        with step_log.writer.lock:
+            failed_step = name or step_log.errors.final_step_behind(error)
+        if failed_step is not None:
+            warn_snooze_after_final_error(context, failed_step)
+    elif kind == FAIL:
+        failure = FailureBody.decode(body)
+        if name is not None:
+            failure = failure._replace(facts=(failure.facts or FailureFacts())._replace(is_replayed=True))
+        body = _account_for_awaited_tasks(failure, error, context).encode()
+    return original, AttemptOutcome(kind, body)
+
+
+def finish_run(context: DurableContext, step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
+    """Close the step log after the function has finished, and return the attempt's final outcome.
+
+    First waits for the steps that are still running, and for their records to be stored.
+    """
+    _close(step_log, outcome)
+    step_log.writer.wait_until(step_log.is_idle)
+    _record_end(context, step_log, outcome)
+    step_log.writer.wait_until(step_log.writer.is_flushed)
+    return _final_outcome(step_log, outcome)
+
+
+async def afinish_run(context: DurableContext, step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
+    """Close the step history after an ``async def`` function has finished, and return the attempt's final outcome."""
+    _close(step_log, outcome)
+    await step_log.writer.await_until(step_log.is_idle)
+    _record_end(context, step_log, outcome)
+    await step_log.writer.await_until(step_log.writer.is_flushed)
+    return _final_outcome(step_log, outcome)
+
+
+def stopping_outcome(step_log: StepLog) -> AttemptOutcome:
+    """Return the outcome to report for a durable task that tq has stopped before its function finished.
+
+    The outcome is PAUSE if the task's code no longer matches its step history. Otherwise the task was suspended, and
+    the outcome is WAIT, together with what the task is waiting for, or LIMITED if that includes a step's limits.
+    """
+    if (divergence := step_log.divergence) is not None:
+        # A history without start records may still be in log format 13, which has no higher positions.
+        if step_log.size.records == step_log.writer.next_unsent_number:
+            divergence = divergence._replace(position=min(divergence.position, limits.STEP_LOG_ROWS_MAX - 1))
+        return AttemptOutcome(PAUSE, divergence.to_body())
+    suspension = step_log.waits.suspension
+    assert suspension is not None, "a run stops only if it diverges or is suspended"
+    if step_log.waits.is_limited:
+        return AttemptOutcome(LIMITED, LimitedBody(adopted=[], wait=suspension).encode())
+    return AttemptOutcome(WAIT, suspension.encode())
+
+
+def _close(step_log: StepLog, outcome: AttemptOutcome) -> None:
+    """Prevent further steps after the task function has ended.
+
+    The function may have returned while a coroutine or thread that it started (a branch) is still running. If such a
+    branch later tries to run a step or to wait, that work is lost, and a warning is logged. There is no warning if the
+    function failed, or if the task is being suspended or paused (``is_stopping``).
+    """
+    has_returned = outcome.kind in (COMPLETE, CONTINUE, FOLLOW)  # FOLLOW means that the function returned a workflow.
+    step_log.waits.reports_dropped_branch = has_returned and not step_log.is_stopping
+    step_log.close()
+
+
+def _record_end(context: DurableContext, step_log: StepLog, outcome: AttemptOutcome) -> None:
+    """Append the final records after the task function has ended, such as its skipped steps and unhandled errors.
+
+    One record lists the steps of earlier attempts that the function did not call, so that later attempts need not call
+    them either.
+    """
+    kind, body = outcome
+    if context.codec is None:  # The codec is set just before the function is called, so it was never called.
+        return
+    if step_log.values is not None and not context.cancelled:
+        step_log.record_deferred_values()
+    step_log.record_skipped_steps(is_complete=kind == COMPLETE and not step_log.is_stopping)
+    if kind == CONTINUE and not step_log.is_stopping and (request := context.continue_request) and request.passed_ids:
+        step_log.append_if_room(handover_record.encode(request.passed_ids))  # The broker reads only the last record.
+    is_bug = step_log.error_pause is not None and step_log.error_pause.is_bug
+    if is_bug and not context.cancelled and any(not pending.is_cancelled for pending in step_log.errors.pending):
+        step_log.record_failed_attempt(is_last=False)  # The fix may be in the step that has raised the error.
+    has_succeeded = kind in (COMPLETE, CONTINUE, FOLLOW)  # It returned a result or a workflow, or continues as new.
+    if not has_succeeded and not step_log.is_stopping and not context.cancelled:
+        is_last = kind == FAIL and (FailureBody.decode(body).is_permanent or is_last_attempt(context))
+        step_log.record_failed_attempt(is_last=is_last)
+        if not step_log.is_checked:
+            # Such a history has no record that lists what to retry. A step whose latest record is a try runs again.
+            for key, name in step_log.errors.rejected_results.items():
+                step_log.append(step_record.encode_try(key, name, 0), continues=False, tries=0)
+
+
+def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
+    """Return the function's own outcome, unless its history could not be stored or tq has stopped the task."""
+    if step_log.writer.failure is not None:
+        # ``Stopped`` means that the worker has stopped this attempt, which is not a failure of the task.
+        outcome = (
+            STOPPED_OUTCOME
+            if isinstance(step_log.writer.failure, Stopped)
+            else outcome_of_error(step_log.writer.failure)
+        )
+    elif step_log.is_stopping:
+        return stopping_outcome(step_log)
+    if outcome.kind in (FAIL, MISMATCHED):
+        failure = FailureBody.decode(outcome.body)
+        # ``is_futile`` recognizes the permanent failures that tq itself causes, such as a result that is too large to
+        # store. The application did not choose to give up, so the task may continue once its code is fixed.
+        if failure.is_unmet is None and failure.is_permanent and is_futile(failure.error.type):
+            return AttemptOutcome(outcome.kind, failure._replace(is_unmet=False).encode())
+    return outcome
+
+
+def _account_for_awaited_tasks(failure: FailureBody, error: BaseException, context: DurableContext) -> FailureBody:
+    """Return the failure to report for a durable task, and record the failures of the tasks that it awaited.
+
+    If the task fails only because those tasks have failed, the failure is permanent, since an automatic retry would
+    raise the same errors. ``is_unmet`` then tells the broker that retrying the awaited tasks could still help, unless
+    one of them failed deliberately, as with ``Fatal``.
+    """
+    step_log = context.step_log
+    assert step_log is not None
+    causes = step_log.waits.failures_causing(error)
+    if step_log.waits.is_from_waits(error):
+        is_final = any(cause.is_final for cause in causes)
+        failure = failure._replace(is_permanent=True, retry_after_ms=None, is_unmet=None if is_final else True)
+    with step_log.writer.lock:
+        if step_log.errors.has_expired_wait(error):  # A retry would not wait again, and would only delay the cleanup.
+            failure = failure._replace(is_permanent=True, retry_after_ms=None)
+    # The task will not run again by itself. Record which awaited tasks failed, so that a manual retry retries them
+    # first.
+    if failure.is_permanent or is_last_attempt(context):
+        # Include the awaited tasks that have failed, but whose errors the function never received.
+        undelivered = step_log.waits.undelivered_failures() if causes else []
+        for record in [*[cause.record for cause in causes], *undelivered]:
+            step_log.append(record, continues=False)
+    return failure
+
+
+# ---- The check before a retry ------------------------------------------------------------------------
+# Checks that a durable task's code still matches a failed attempt, before the retry starts anything new.
+#
+# A retry cannot hold new calls until all recorded calls have been made, because a retried step may own a semaphore that
+# they need. The function is therefore first replayed against the failed attempt, including its errors, until every
+# record is matched. That replay is then stopped, and the function is called again for the retry.
+
+
+def check_failed_attempts(step_log: StepLog, function: Callable[[], object]) -> None:
+    """Replay a ``def`` task function against each failed attempt whose results have not all been reused.
+
+    Otherwise, changed code could miss such a result and repeat the step. The replays start no new work. Raises
+    ``Stopped`` if the code no longer matches, which pauses the task.
+    """
+
+    def run(sequencer: Sequencer) -> None:
+        CHECK.set(sequencer)
+        try:
+            # This pauses the task if the function ends before it has made every recorded call.
+            with step_log.checking_end():
+                function()
+        except BaseException:  # noqa: BLE001  # The function is expected to fail, as it did before.
+            return
+
+    for attempt_history in step_log.history.attempts_to_check():
+        copy_context().run(run, step_log.begin_replay(attempt_history))
+        step_log.writer.wait_until(step_log.is_idle)
+        _begin_retry(step_log)
+
+
+async def acheck_failed_attempts(step_log: StepLog, function: Callable[[], Awaitable[object]]) -> None:
+    """Do the same as ``check_failed_attempts`` for an ``async def`` function, in one loop task per replay.
+
+    Each replay is cancelled once every record is matched.
+    """
+
+    async def run(sequencer: Sequencer) -> None:
+        enter_function()  # The replay must not inherit the caller's current step.
+        CHECK.set(sequencer)
+        try:
+            with step_log.checking_end():
+                await function()
+        except BaseException:  # noqa: BLE001  # The function is expected to fail, as it did before.
+            return
+
+    for attempt_history in step_log.history.attempts_to_check():
+        sequencer = step_log.begin_replay(attempt_history)
+        # The sequencer calls `on_stop` once every record is matched, which cancels the replay.
+        library: Any = sys.modules[current_loop_library() or "asyncio"]
+        if current_loop_library() == "trio":
+            async with library.open_nursery() as nursery:
+                sequencer.on_stop = nursery.cancel_scope.cancel
+                nursery.start_soon(run, sequencer)
+        else:
+            task = library.ensure_future(run(sequencer))
+            sequencer.on_stop = task.cancel
+            await task
+        await step_log.writer.await_until(step_log.is_idle)
+        _begin_retry(step_log)
+
+
+def _begin_retry(step_log: StepLog) -> None:
+    """Prepare for the real retry. Raises ``Stopped`` if the task was paused, suspended or cancelled meanwhile."""
+    if step_log.is_stopping or step_log.context.cancelled:
+        raise Stopped
+    step_log.begin_replay()
