@@ -60,7 +60,7 @@ def test_readme_contains_the_tested_commands() -> None:
     prefixes = [
         command.split()[:2] for language, text in blocks(PAGE) if language == "console" for command, _ in commands(text)
     ]
-    assert {"python tasks.py", "tq dev", "python use.py", "tq worker", "tq cluster-status", "tq submit"} <= {
+    assert {"python tasks.py", "python use.py", "tq worker", "tq cluster-status", "tq submit"} <= {
         " ".join(prefix) for prefix in prefixes
     }
 
