@@ -1,0 +1,69 @@
+"""A lazy class behaves like a frozen attrs class, whichever of its features is used first."""
+
+import copy
+import inspect
+
+import attrs
+import pytest
+
+from tq.util.lazy_attrs import lazy_frozen
+
+
+def declare(decorate):
+    @decorate
+    class Base:
+        x: int
+
+        def total(self):
+            return self.x
+
+    @decorate
+    class Point(Base):
+        y: int = 2
+        hidden: list = attrs.field(factory=list, repr=False, eq=False)
+
+        def total(self):
+            return super().total() + self.y
+
+    return Point
+
+
+def uninitialized(cls):
+    """Return an instance as ``pickle`` creates it, without a call of ``__init__``."""
+    point = object.__new__(cls)
+    for name, value in {"x": 1, "y": 2, "hidden": []}.items():
+        object.__setattr__(point, name, value)
+    return point
+
+
+def assign(cls):
+    with pytest.raises(attrs.exceptions.FrozenInstanceError):
+        uninitialized(cls).x = 2
+
+
+def subclass(cls):
+    @attrs.frozen
+    class Subclass(cls):
+        z: int = 3
+
+    return attrs.asdict(Subclass(1))
+
+
+USES = {
+    "init": lambda cls: (cls(1).total(), cls(1).hidden),
+    "repr": lambda cls: repr(uninitialized(cls)),
+    "eq": lambda cls: (uninitialized(cls) == uninitialized(cls), cls(1) != cls(2), cls(1) == 1),
+    "hash": lambda cls: len({uninitialized(cls), cls(1), cls(2)}),
+    "fields": lambda cls: [(field.name, field.default, field.inherited) for field in attrs.fields(cls)],
+    "match": lambda cls: cls.__match_args__,
+    "signature": lambda cls: list(inspect.signature(cls).parameters),
+    "replace": lambda cls: repr(copy.replace(uninitialized(cls), y=5)),
+    "copy": lambda cls: repr(copy.deepcopy(uninitialized(cls))),
+    "assign": assign,
+    "subclass": subclass,
+}
+
+
+@pytest.mark.parametrize("use", USES.values(), ids=USES)
+def test_lazy_class_behaves_like_a_frozen_class(use):
+    assert use(declare(lazy_frozen)) == use(declare(attrs.frozen))
