@@ -19,11 +19,11 @@ from tq.client.ids import to_bytes
 from tq.client.specs import encode_retry
 from tq.client.validation import check_integer, duration_ms
 from tq.durable.context import CURRENT
-from tq.durable.operations.continuation import ContinueAsNew, request_continuation
 from tq.errors import InvalidRequest, NotInHandler, PayloadTooLarge
 from tq.model.handover_record import IDS_MAX
 from tq.model.run_options import RunOptions
 from tq.util.running_task import CURRENT_STEP
+lazy from tq.durable.operations.continuation import ContinueAsNew, request_continuation
 
 _ID_PATTERN: Final = re.compile(r"\b[0-9a-f]{8}(?:-?[0-9a-f]{4}){4}[0-9a-f]{8}\b", re.IGNORECASE)
 _CHANGEABLE_OPTIONS: Final = ("priority", "timeout", "retry")
