@@ -52,7 +52,7 @@ def test_replacements_in_a_worker_are_listed() -> None:
         client.start()
         assert client.wait(TIMEOUT_S) == 0, client.tail() + worker.tail()
         replaced = json.loads(client.last_line())
-    assert {"os._exit", "logging.Logger.handle", "sys.excepthook"} <= set(replaced)
+    assert {"os._exit", "logging.lastResort", "sys.excepthook"} <= set(replaced)
     assert_listed(replaced, "At import", "In every worker", "In `tq worker`")
 
 

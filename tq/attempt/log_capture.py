@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any, ClassVar, Final
 
-from tq.observability.log_format import FORMATTED, Coloured, error_of, escape_entry, safe_repr, safe_str
+from tq.observability.log_format import FORMATTED, error_of, escape_entry, safe_repr, safe_str
 from tq.protocol.outcomes import LOG_LINES_MAX
 from tq.util.redact import mask_secrets
 from tq.util.shell_quote import COLOUR
@@ -55,13 +55,8 @@ class LogCapture:
         self._last_lines.append(line)
         return line
 
-    def add(self, now_ms: int, fields: Mapping[str, Any]) -> bool:
-        """Keep a line that was logged at the Unix time ``now_ms``, and return whether the rate limit allows writing it.
-
-        A dropped line is kept too, so that it can be shown with the attempt's error.
-        """
-        self.keep(now_ms, fields)
-        return self.admit(now_ms)
+    def warn(self, reason: str) -> None:
+        """Report that lines are missing, if the task's author has asked for them."""
 
     def lines(self) -> list[str]:
         return list(self._last_lines)
@@ -126,8 +121,7 @@ def _format_fields(now_ms: int, fields: Mapping[str, Any]) -> str:
     elif "exception" in fields:
         last_line = safe_str(fields["exception"]).rstrip().rpartition("\n")[2]
         parts.append(f"({last_line})")
-    text = " ".join(parts)
-    return COLOUR.sub("", text) if isinstance(fields.get("event"), Coloured) else text
+    return " ".join(parts)
 
 
 def _truncate(text: str, chars_max: int) -> str:

@@ -5,11 +5,15 @@ The application may configure structlog for its own lines. The worker's lines ke
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partialmethod
 from typing import Any
 
 from tq.attempt.info import AttemptInfo
+from tq.observability.log_format import escape_entry, safe_repr
+from tq.util.redact import mask_secrets
 
 LOGGER_NAME = "tq.worker"
 FAILED_EVENT = "attempt failed"
@@ -40,6 +44,26 @@ def pinned_logger(log: Any = None) -> Iterator[None]:
         _State.log = previous
 
 
+class HostLogger:
+    """An embedded worker's logger, which has structlog's interface and writes to the host's ``logging``."""
+
+    def _write(self, level: int, event: str, /, *, exc_info: Any = None, exception: str = "", **fields: Any) -> None:
+        logger = logging.getLogger(LOGGER_NAME)
+        level = logging.DEBUG if _is_summarized(event, fields) else level
+        if logger.isEnabledFor(level):
+            details = "".join(f" {name}={safe_repr(value)}" for name, value in fields.items())
+            below = f"\n{exception.rstrip()}" if exception else ""
+            # The event is part of the template, because error trackers group records by it.
+            template = f"tq: {event.replace('%', '%%')}%s"
+            logger.log(level, template, mask_secrets(escape_entry(details + below)), exc_info=exc_info)
+
+    debug = partialmethod(_write, logging.DEBUG)
+    info = partialmethod(_write, logging.INFO)
+    warning = partialmethod(_write, logging.WARNING)
+    error = partialmethod(_write, logging.ERROR)
+    exception = partialmethod(_write, logging.ERROR, exc_info=True)
+
+
 @contextmanager
 def summarizing_retries(covers: Callable[[str, str], bool]) -> Iterator[None]:
     """Make an embedded worker log a retried failure at debug level if ``covers(task ID, error type)`` is true."""
@@ -50,7 +74,7 @@ def summarizing_retries(covers: Callable[[str, str], bool]) -> Iterator[None]:
         _summaries.remove(covers)
 
 
-def is_summarized(event: str, fields: Mapping[str, Any]) -> bool:
+def _is_summarized(event: str, fields: Mapping[str, Any]) -> bool:
     is_retried = event == FAILED_EVENT and fields.get("state") != "dead"
     return is_retried and any(covers(fields["id"], fields["error"].partition(":")[0]) for covers in _summaries.copy())
 

@@ -15,7 +15,7 @@ import traceback
 from collections.abc import Container, Mapping
 from typing import Any, Final
 
-from tq.util.shell_quote import escape_controls
+from tq.util.shell_quote import COLOUR, escape_controls
 
 Values = dict[str, Any]
 
@@ -45,12 +45,6 @@ class Line(str):
         line = cls(text)
         line.values = values
         return line
-
-
-class Coloured(str):
-    """A rendered line whose colours all come from the application's renderer, not from the logged values."""
-
-    __slots__ = ()
 
 
 def escape_entry(text: str, *, keep_colours: bool = False) -> str:
@@ -124,19 +118,6 @@ def error_of(values: Mapping[str, Any]) -> BaseException | None:
     return error if isinstance(error, BaseException) else None
 
 
-def has_escape(values: Mapping[str, Any]) -> bool:
-    """Return whether a logged name, string or exception among ``values`` contains the ESC character.
-
-    If none does, any terminal escape sequences in the rendered line are the renderer's own colours, and are safe to
-    print.
-    """
-    texts = [value for value in (*values, *values.values()) if isinstance(value, str)]
-    error = error_of(values)
-    if error is not None:
-        texts += traceback.format_exception(error)
-    return any("\x1b" in text for text in texts)
-
-
 def values_of(record: logging.LogRecord) -> Values:
     """Convert a standard ``logging`` record to the dictionary of named values that the renderers take.
 
@@ -148,9 +129,8 @@ def values_of(record: logging.LogRecord) -> Values:
     elif isinstance(record.msg, dict) and "_logger" in extra:  # structlog's `wrap_for_formatter`
         values = dict(record.msg)
     else:
-        # ``Coloured`` is a ``str`` subclass that marks the message's colours as safe. ``getMessage`` would lose the
-        # mark.
-        message = record.msg if isinstance(record.msg, Coloured) and not record.args else record.getMessage()
+        # A library such as structlog may have coloured the message, and its codes would be escaped.
+        message = COLOUR.sub("", record.getMessage())
         values = {"event": message, **rename_clashing_keys(extra, RECORD_FIELDS)}
     values |= {"level": record.levelname.lower(), "logger": record.name}
     # A filter redacts a traceback by setting `exc_text`, which is also where formatters cache the original.
@@ -262,4 +242,4 @@ class _Verbatim:
 
 def _indent(text: str) -> str:
     """Escape control characters and indent continuation lines, so that a value cannot imitate a new log entry."""
-    return escape_controls(text, keep_colours=isinstance(text, Coloured)).replace("\n", _INDENTED)
+    return escape_controls(text).replace("\n", _INDENTED)

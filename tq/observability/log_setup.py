@@ -22,6 +22,7 @@ import threading
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partialmethod
 from types import TracebackType
 from typing import Any, Final, Protocol
 
@@ -30,19 +31,21 @@ import structlog
 from tq import portability
 from tq.errors import ConfigError
 from tq.observability.log_format import (
+    FORMATTED,
     JsonRenderer,
     Line,
     TextRenderer,
     Values,
+    escape_entry,
     parse_json_line,
     rename_clashing_keys,
     values_of,
     with_fields,
 )
-from tq.observability.log_state import PrintBuffer, current_settings, record_settings
+from tq.observability.log_state import PrintBuffer, Rendering, current_settings, is_nested_too_deeply, record_settings
 from tq.util.interrupt_safe import new_lock, release_if_owned
 from tq.util.redact import mask_secrets
-from tq.util.shell_quote import escape_json_controls
+from tq.util.shell_quote import COLOUR, escape_json_controls
 
 LEVELS: Final = {
     "debug": logging.DEBUG,
@@ -67,6 +70,7 @@ def configure(
     fields: Callable[[], Mapping[str, str]] = dict,
     raw: RawStream | None = None,
     line_filter: LineFilter | None = None,
+    print_filter: LineFilter | None = None,
 ) -> None:
     """Set up logging for this process. Call it once, before anything is logged.
 
@@ -75,7 +79,8 @@ def configure(
         format_: One of ``FORMATS``. Text has colours on a terminal, unless NO_COLOR is set or TERM is dumb.
         fields: Returns the fields to add to the line that is being written.
         raw: Where to write. Defaults to standard error.
-        line_filter: Called for printed text that becomes a line of a JSON log. See ``log_bridge`` for other lines.
+        line_filter: Called for each line of structlog, after all processors.
+        print_filter: Called for printed text that becomes a line of a JSON log.
 
     Raises:
         ConfigError: The level or the format is unknown.
@@ -84,7 +89,7 @@ def configure(
         if value not in choices:
             raise ConfigError(f'log {name} = "{value}": must be one of {", ".join(choices)}')
     record_settings(level, format_)
-    _Settings.fields, _Settings.line_filter = fields, line_filter
+    _Settings.fields, _Settings.line_filter, _Settings.print_filter = fields, line_filter, print_filter
     _Settings.render = _JSON_RENDERER if format_ == "json" else TextRenderer(colours=has_colours())
     writer = _Settings.lines = LineWriter(raw or _raw_stderr(), format_)
     structlog.configure(
@@ -106,13 +111,9 @@ class _Settings:
 
     fields: Callable[[], Mapping[str, str]] = dict
     line_filter: LineFilter | None = None
+    print_filter: LineFilter | None = None
     lines: LineWriter | None = None
     render: Callable[[Mapping[str, Any]], str] = _JSON_RENDERER
-
-
-def is_json() -> bool:
-    """Return whether this process has configured its log to use the JSON format."""
-    return "json" in current_settings()
 
 
 def has_colours() -> bool:
@@ -151,7 +152,10 @@ def _add_level_and_time(logger: Any, method: str, values: Values) -> Any:
 
 def _render(_logger: Any, _method: str, values: Values) -> Line:
     """Render a structlog event in this process's log format, with tq's own fields added. This is the last processor."""
-    return Line.of(_Settings.render(with_fields(values, _Settings.fields())), values)
+    if is_nested_too_deeply():
+        raise structlog.DropEvent
+    with Rendering():
+        return Line.of(_Settings.render(with_fields(values, _Settings.fields())), values)
 
 
 def write(values: Mapping[str, Any]) -> None:
@@ -196,12 +200,32 @@ class _Logger:
     """
 
     def __init__(self, lines: LineWriter) -> None:
-        self._file = lines  # structlog's loggers use this name, and `log_bridge` reads it.
+        self._lines = lines
 
-    def msg(self, message: str) -> None:
-        self._file.write(f"{message}\n")
+    def _write(self, level: str, line: str | bytes) -> None:
+        text = line.decode(errors="replace") if isinstance(line, bytes) else line
+        if (line_filter := _Settings.line_filter) is not None:
+            values = text.values if isinstance(text, Line) else {"level": level, "event": text, FORMATTED: text}
+            with Rendering():
+                if not line_filter(values):
+                    return
+        self._lines.write(f"{text if isinstance(text, Line) else _adapt_to_log(level, text)}\n")
 
-    log = debug = info = warn = warning = fatal = failure = err = error = critical = exception = msg
+    debug = partialmethod(_write, "debug")
+    log = msg = info = partialmethod(_write, "info")
+    warn = warning = partialmethod(_write, "warning")
+    failure = err = error = exception = partialmethod(_write, "error")
+    fatal = critical = partialmethod(_write, "critical")
+
+
+def _adapt_to_log(level: str, text: str) -> str:
+    """Escape a line that the application's structlog renderer has produced, or convert it for a JSON log."""
+    is_json = "json" in current_settings()
+    if parse_json_line(text) is not None:
+        return escape_json_controls(text.replace("\n", " ") if is_json else text)
+    if is_json:
+        return render_line({"level": level, "event": COLOUR.sub("", text)})
+    return escape_entry(text, keep_colours=True)
 
 
 _WRITE_LOCKS: Final[dict[int, threading.RLock]] = {}
@@ -394,7 +418,7 @@ class JsonStream(io.TextIOBase, PrintBuffer):
             self._lines.write(f"{escape_json_controls(text)}\n")
         else:
             values = {"level": "info", "logger": self._name, "event": text}
-            if _Settings.line_filter is None or _Settings.line_filter(values):
+            if _Settings.print_filter is None or _Settings.print_filter(values):
                 entry = with_fields(_with_timestamp(values), _Settings.fields())
                 self._lines.write(f"{_JSON_RENDERER(entry)}\n")
 

@@ -7,6 +7,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from contextvars import ContextVar
+from typing import Final
+
+NESTING_MAX: Final = 2
+_depth: Final = ContextVar("tq_log_depth", default=0)
 
 
 class PrintBuffer:
@@ -31,3 +36,28 @@ def flush_printed() -> None:
     for stream in (sys.stdout, sys.stderr):
         if issubclass(type(stream), PrintBuffer):
             stream.flush()
+
+
+class Rendering:
+    """A block in which tq renders a line, and thus calls ``__repr__`` methods that may log again.
+
+    Python's recursion limit does not suffice to end that. Each level renders its values several times and survives a
+    ``RecursionError``, so the work would grow exponentially.
+    """
+
+    __slots__ = ("_token",)
+
+    def __enter__(self) -> None:
+        self._token = _depth.set(_depth.get() + 1)
+
+    def __exit__(self, *_error: object) -> None:
+        _depth.reset(self._token)
+
+
+def is_rendering() -> bool:
+    return _depth.get() > 0
+
+
+def is_nested_too_deeply() -> bool:
+    """Return whether a line that is logged now must be dropped."""
+    return _depth.get() >= NESTING_MAX

@@ -1,4 +1,4 @@
-"""Captures the lines of tasks with ``store_log=True`` in a simulation, without the hooks of a real worker."""
+"""Captures the lines of tasks with ``store_log=True`` in a simulation, in the form that ``tq worker`` would store."""
 
 from __future__ import annotations
 
@@ -7,41 +7,38 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 from tq.attempt.logger import LOGGER_NAME
-from tq.observability.log_format import values_of
+from tq.observability.log_format import Values
 from tq.worker.context import CURRENT
-from tq.worker.stored_log import StoredLog
+from tq.worker.logs import capture
+from tq.worker.logs.redaction import LogCall
 
 
-class _TaskLineHandler(logging.Handler):
-    def emit(self, record: logging.LogRecord) -> None:
+class _SilentConsole(capture.Output):
+    has_console = True
+
+    def covers(self, logger_name: str) -> bool:
         context = CURRENT.get(None)
+        lines = None if context is None else context.log_capture
         # A waiting handler drives the simulation, so the worker's warnings about other tasks appear in its context.
-        if context is not None and isinstance(context.log_capture, StoredLog) and record.name != LOGGER_NAME:
-            assert context.channel is not None
-            try:
-                context.log_capture.keep(context.channel.wall_ms(), values_of(record))
-            except Exception:  # noqa: BLE001 - a log call cannot fail its task
-                self.handleError(record)
-        fallback = logging.lastResort  # `logging` no longer uses it, because this handler exists.
-        if fallback is not None and record.levelno >= fallback.level and self._is_only_handler(record):
-            fallback.handle(record)
+        return lines is not None and lines.is_stored and logger_name != LOGGER_NAME
 
-    def _is_only_handler(self, record: logging.LogRecord) -> bool:
-        logger = logging.getLogger(record.name)
-        while not logger.handlers and logger.parent is not None:
-            logger = logger.parent
-        return logger.handlers == [self]
+    def ignores(self, handler: logging.Handler) -> bool:
+        """Also ignore pytest's handlers, which do not exist in production."""
+        return super().ignores(handler) or type(handler).__module__.startswith("_pytest.")
+
+    def finish(self, call: LogCall, record: logging.LogRecord, last_resort: logging.Handler | None) -> Values | None:
+        if last_resort is not None and record.levelno >= last_resort.level:
+            last_resort.handle(record)
+        if not self.covers(record.name):
+            return None
+        return self.finish_with_console(call, record, is_unhandled=last_resort is not None)
 
 
 @contextmanager
 def capturing_task_logs() -> Iterator[None]:
-    """Capture the lines that reach the root logger. As in a real worker, its default level becomes ``INFO``."""
-    root = logging.getLogger()
-    with ExitStack() as stack:
-        if not any(isinstance(handler, _TaskLineHandler) for handler in root.handlers):
-            root.addHandler(handler := _TaskLineHandler())
-            stack.callback(root.removeHandler, handler)
-            if root.level == logging.WARNING:
-                root.setLevel(logging.INFO)
-                stack.callback(root.setLevel, logging.WARNING)
+    """Capture inside the block. As in ``tq worker``, the root logger's default level becomes ``INFO``."""
+    with ExitStack() as stack, capture.capturing(_SilentConsole()):
+        if logging.root.level == logging.WARNING:
+            logging.root.setLevel(logging.INFO)
+            stack.callback(logging.root.setLevel, logging.WARNING)
         yield

@@ -23,8 +23,7 @@ SECRET = "payload-of-a-customer"
 def logged(level: str, format_: str, code: str) -> str:
     """Run ``code`` in a process with configured logging, and return its standard error."""
     program = (
-        f"import structlog; from tq.observability import log_bridge, log_setup; log_setup.configure({level!r}, "
-        f"{format_!r})\n{code}"
+        f"import structlog; from tq.observability import log_setup; log_setup.configure({level!r}, {format_!r})\n{code}"
     )
     done = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, env={**os.environ, "NO_COLOR": "1"}
@@ -135,7 +134,7 @@ import logging, sys, threading, traceback, warnings
 logging.getLogger("library").warning("%s is slow", "disk", extra={"ms": 7})
 logging.getLogger("library").info("chatter")
 warnings.warn("mind the gap")
-log_bridge.install("info", lambda values: True)
+logging.root.setLevel("INFO")
 logging.getLogger("shop").info("order 7")
 try:
     1 / 0
@@ -176,7 +175,6 @@ def test_application_logging_setup_is_respected() -> None:
     code = """
 import logging
 logging.basicConfig(format="mine: %(message)s")
-log_bridge.install("info", lambda values: True)
 logging.warning("once")
 logging.info("not asked for")
 """

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +13,7 @@ import structlog
 
 from tests.unit.runtime.removal import assert_probe_fails, remove
 from tq import App, Retry, sleep, step
-from tq.runtime import asyncio_loop, asyncio_tasks, coroutine_stacks, frames, log_formats, trio_scopes
+from tq.runtime import asyncio_loop, asyncio_tasks, coroutine_stacks, frames, trio_scopes
 from tq.runtime.startup import CAPABILITIES, probe_capabilities
 from tq.testing import memory_broker
 from tq.worker.log import warn_missing_capability
@@ -122,12 +121,6 @@ def test_pool_jobs(monkeypatch):
         assert future.result() == [future]
         remove(monkeypatch, frames.POOL_JOBS)
         assert pool.submit(frames.running_pool_futures).result() == []
-
-
-def test_log_formats(monkeypatch):
-    assert log_formats.format_of(logging.Formatter("%(name)s")) == "%(name)s"
-    remove(monkeypatch, log_formats.LOG_FORMATS)
-    assert log_formats.format_of(logging.Formatter("%(name)s")) is None
 
 
 def test_loop_hiding(monkeypatch):

@@ -35,7 +35,7 @@ from tq.observability.log_format import FORMATTED
 from tq.statemachine.commands import ValuesSet
 from tq.testing import cluster, inline, memory_broker
 from tq.worker.attempts.log_channel import LOG_DROPPED_EVENT
-from tq.worker.log import capture_line
+from tq.worker.logs.lines import capture_line
 from tq.worker.stored_log import LINES_MAX
 
 log = logging.getLogger("shop")

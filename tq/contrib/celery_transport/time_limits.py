@@ -13,7 +13,7 @@ from typing import Any
 
 from celery.exceptions import SoftTimeLimitExceeded
 
-from tq.observability.log_bridge.failure_guard import interrupt
+from tq.worker.logs.capture import interrupt
 
 
 class TimeLimits:

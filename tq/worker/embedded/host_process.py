@@ -8,14 +8,14 @@ from contextlib import ExitStack, contextmanager
 from typing import Final
 
 from tq.attempt import forks
-from tq.attempt.logger import pinned_logger
+from tq.attempt.logger import HostLogger, pinned_logger
 from tq.runtime.startup import probe_capabilities
 from tq.runtime.trio_order import fifo_scheduling
 from tq.util.host_process import mark_as_host
 from tq.worker.context import CURRENT
-from tq.worker.embedded.host_logging import HostLogger, capture_task_lines, stop_capturing
 from tq.worker.embedded.programs import watch_programs
 from tq.worker.log import warn_missing_capability
+from tq.worker.logs import capture
 from tq.worker.process_state.thread_contexts import isolate_new_threads
 
 
@@ -46,5 +46,4 @@ def _apply(changes: ExitStack) -> None:
     forks.install_fork_hooks(is_host_fork=lambda: CURRENT.get(None) is None)
     for change in (mark_as_host, fifo_scheduling, isolate_new_threads, watch_programs):
         changes.enter_context(change())
-    capture_task_lines()
-    changes.callback(stop_capturing)
+    changes.enter_context(capture.capturing(capture.Output()))

@@ -16,10 +16,11 @@ from tq.verdicts import Stopped
 from tq.worker.context import Context
 from tq.worker.handlers import Handlers
 
-log = logging.getLogger("shop")  # Outside a worker, dictConfig would disable this logger.
+log = logging.getLogger("shop")
 logging.config.dictConfig(
     {
         "version": 1,
+        "disable_existing_loggers": False,
         "filters": {"task": {"()": "tq.contrib.logging.TaskFilter"}},
         "formatters": {"own": {"format": "%(task_id)s %(task_type)s %(message)s"}},
         "handlers": {

@@ -19,14 +19,14 @@ from tq.statemachine.views.failures import error_location
 from tq.system import RealRandom
 from tq.worker.context import Context
 from tq.worker.executors.invoke import invoke
-from tq.worker.log import admit_and_capture
+from tq.worker.logs.lines import admit_and_capture
 
 NOON_MS = 12 * 3_600_000
 
 
 def lines_of(**values: Any) -> list[str]:
     capture = LogCapture()
-    capture.add(NOON_MS + 4_005, {"level": "info", "event": "paid", **values})
+    capture.keep(NOON_MS + 4_005, {"level": "info", "event": "paid", **values})
     return capture.lines()
 
 
@@ -61,10 +61,9 @@ def test_api_keys_are_masked() -> None:
 
 def test_rate_limit_drops_and_counts_lines() -> None:
     capture = LogCapture()
-    values = {"event": "x"}
-    taken = [capture.add(NOON_MS, values) for _ in range(LINES_MAX + 5)]
+    taken = [capture.keep(NOON_MS, {"event": "x"}) and capture.admit(NOON_MS) for _ in range(LINES_MAX + 5)]
     assert (sum(taken), capture.dropped, len(capture.lines())) == (LINES_MAX, 5, LOG_LINES_MAX)
-    assert capture.add(NOON_MS + WINDOW_MS, values)
+    assert capture.admit(NOON_MS + WINDOW_MS)
     assert (capture.take_dropped(), capture.dropped) == (5, 0)
 
 

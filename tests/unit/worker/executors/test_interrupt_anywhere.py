@@ -24,12 +24,10 @@ from tests.unit.worker.jobs import create_attempt, request_stop
 from tq import App, step
 from tq.model.enums import COMPLETE
 from tq.observability import log_setup
-from tq.observability.log_bridge.failure_guard import never_raising
 from tq.protocol import messages as m
 from tq.serialization.codecs import JsonCodec
 from tq.system import RealClock
 from tq.verdicts import Stopped
-from tq.worker import log as worker_log
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.side_channel import SideChannel
 from tq.worker.context import Context
@@ -37,6 +35,7 @@ from tq.worker.executors import threads
 from tq.worker.executors.invoke import invoke
 from tq.worker.handlers import Handlers
 from tq.worker.lifecycle.call_soon import CallSoon
+from tq.worker.logs import capture
 
 pytestmark = pytest.mark.slow
 
@@ -56,8 +55,9 @@ class Rig:
         self.task = self.app.task(name="other")(lambda: None)
         self.received = received
         self.output = io.BytesIO()
-        self.log = logging.Logger("shop")  # It must not reach pytest's handlers.
-        self.log.addHandler(logging.StreamHandler(log_setup.LineWriter(self.output, "text")))
+        self.log = logging.getLogger("interrupted_shop")
+        self.log.propagate = False  # It must not reach pytest's handlers.
+        self.log.handlers = [logging.StreamHandler(log_setup.LineWriter(self.output, "text"))]
         self.printed = log_setup.JsonStream(io.TextIOWrapper(self.output), "stdout")
         self.soon = CallSoon()
         self.channel = SideChannel(RealClock())
@@ -113,7 +113,7 @@ def rig() -> Iterator[Rig]:
         await stopped.wait()
 
     started: SimpleQueue[trio.Event] = SimpleQueue()
-    with FakeBroker(answer) as broker:
+    with FakeBroker(answer) as broker, capture.capturing(capture.Output()):
         rig = Rig(broker.address, received)
         threading.Thread(target=trio.run, args=(serve,), daemon=True).start()
         stopped = started.get(timeout=WAIT_S)
@@ -127,8 +127,7 @@ def rig() -> Iterator[Rig]:
 def logs(rig: Rig, ctx: Context) -> None:
     rig.output.seek(0)
     rig.output.truncate()
-    never_raising(rig.log.warning)("logged %s", ctx.fence)
-    worker_log.admit_and_capture({"event": "captured"})
+    rig.log.warning("logged %s", ctx.fence)
     logging.getLogger("shop.orders")
     print("printed", file=rig.printed)
     assert f"logged {ctx.fence}".encode() in rig.output.getvalue()

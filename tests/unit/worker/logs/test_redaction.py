@@ -4,7 +4,7 @@ import io
 import json
 import logging
 import sys
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from logging.handlers import MemoryHandler, QueueHandler, QueueListener
 from queue import Queue
 
@@ -16,9 +16,9 @@ from tq import App
 from tq.testing import memory_broker
 from tq.worker import stored_log
 from tq.worker.context import CURRENT
-from tq.worker.embedded.host_logging import capture_task_lines, stop_capturing
-from tq.worker.embedded.stored_lines import capturing_stored_lines
+from tq.worker.embedded.worker import list_bypassed_logs
 from tq.worker.handlers import LoadedApp
+from tq.worker.logs import capture
 
 log = logging.getLogger("embedded_shop")
 structured = structlog.get_logger("embedded_shop")
@@ -43,6 +43,10 @@ class InterceptHandler(Service):
 def redact(record):
     record.msg = record.msg.replace("hunter2", "***")
     return True
+
+
+def reject(record):
+    return False
 
 
 def configured(handler, level="INFO", formatter=None, filter_=None):
@@ -74,15 +78,12 @@ def queue(*targets, **options):
 
 @contextmanager
 def running(body, create_handlers, *, store_log=True):
-    """Run ``body`` as a task. The handlers are added after the worker's start, and bypass the test broker's capture."""
+    """Run ``body`` as a task, with an embedded worker's capture. The handlers are added after the worker's start."""
     app = App()
     task = app.task(name="task", store_log=store_log)(body)
-    with _cleanup, memory_broker() as broker, capturing_stored_lines(LoadedApp(app.handlers, app=app)):
-        _cleanup.callback(stop_capturing)
+    with _cleanup, memory_broker() as broker, capture.capturing(capture.Output()):
         broker.run(app)
         log.handlers = create_handlers()
-        if not store_log:
-            capture_task_lines()
         handle = task.submit()
         broker.run_until_done()
         yield handle
@@ -93,6 +94,7 @@ def warnings(monkeypatch):
     """Isolate the logger and structlog, and return the reasons for which lines were not stored."""
     reasons, before = [], structlog.get_config().copy()
     was_configured = structlog.is_configured()
+    monkeypatch.setattr("tq.testing.worker.capturing_task_logs", nullcontext)
     monkeypatch.setattr(log, "propagate", False)
     monkeypatch.setattr(log, "handlers", [])
     monkeypatch.setattr(stored_log.StoredLog, "warn", lambda _log, reason: reasons.append(reason))
@@ -121,7 +123,9 @@ CASES = {
     "console rejects": (lambda: [file(), console(level="ERROR")], []),
     "earlier file redacts": (lambda: [file(formatter=Redacting), console()], REDACTED),
     "later file redacts": (lambda: [console(), file(formatter=Redacting)], REDACTED),
-    "file with filters redacts": (lambda: [console(), file(formatter=Redacting, filter_=bool)], None),
+    "file with filters redacts": (lambda: [console(), file(formatter=Redacting, filter_=bool)], REDACTED),
+    "later file's filter": (lambda: [console(), file(filter_=redact)], REDACTED),
+    "file rejects and redacts": (lambda: [console(), file(formatter=Redacting, filter_=reject)], None),
     "queue": (lambda: [queue(console())], PLAIN),
     "queue's filter": (lambda: [queue(console(), filter_=redact)], REDACTED),
     "listener's formatter": (lambda: [queue(file(level="DEBUG"), console(formatter=Redacting))], REDACTED),
@@ -140,17 +144,20 @@ def test_log_has_the_lines_as_the_host_writes_them_or_warns(case, warnings):
 
 
 @pytest.mark.parametrize("uses_logging", [True, False])
-def test_structlog_is_stored_or_reported(uses_logging, warnings):
+def test_structlog_is_stored_or_reported(uses_logging):
     def body() -> None:
         structured.info("hello")
 
     if not uses_logging:
         structlog.reset_defaults()
+    app = App()
+    app.task(name="task", store_log=True)(body)
+    reported = list_bypassed_logs(LoadedApp(app.handlers, app=app))
     with running(body, lambda: [console()]) as handle:
-        assert (handle.log(), len(warnings)) == ((["hello"], 0) if uses_logging else ([], 1))
+        assert (handle.log(), reported) == ((["hello"], []) if uses_logging else ([], ["task"]))
 
 
-def test_task_without_the_option_keeps_the_start_of_the_first_stream_handlers_lines():
+def test_task_without_the_option_keeps_the_start_of_the_same_lines():
     kept = []
 
     def body() -> None:
@@ -162,7 +169,7 @@ def test_task_without_the_option_keeps_the_start_of_the_first_stream_handlers_li
         return [configured(Service(), formatter=Redacting), file(level="DEBUG"), console(formatter=Redacting)]
 
     with running(body, create_handlers, store_log=False):
-        assert kept == ["detail", *PLAIN, "x" * 499 + "…"]
+        assert kept == [*REDACTED, "x" * 499 + "…"]
 
 
 class Json(logging.Formatter):
@@ -184,7 +191,13 @@ class RedactingJson(Redacting, Json):
 )
 @pytest.mark.parametrize(
     ("formatter", "filter_", "stored"),
-    [(Json, None, "plain"), (Json, bool, "plain"), (RedactingJson, None, "redacted"), (RedactingJson, bool, "omitted")],
+    [
+        (Json, None, "plain"),
+        (Json, bool, "plain"),
+        (RedactingJson, None, "redacted"),
+        (RedactingJson, bool, "redacted"),
+        (RedactingJson, reject, "omitted"),
+    ],
 )
 def test_dictionary_is_compared_by_its_values(fields, formatter, filter_, stored, warnings):
     def body() -> None:
@@ -206,7 +219,8 @@ def structlog_json():
         (Json, bool, "ValueError: hunter2"),
         (structlog_json, None, "ValueError: hunter2"),
         (Redacting, None, "ValueError: ***"),
-        (Redacting, bool, None),
+        (Redacting, bool, "ValueError: ***"),
+        (Redacting, reject, None),
     ],
 )
 def test_traceback_that_is_omitted_from_a_dictionary_is_not_redacted(formatter, filter_, last_line, warnings):
@@ -250,21 +264,43 @@ def test_redaction_by_a_structlog_formatter_applies(fields):
 
 @pytest.mark.parametrize(
     ("existing", "added", "lines"),
-    [([], console, []), ([], file, []), ([file], console, []), ([console], file, PLAIN), ([console], console, PLAIN)],
+    [
+        ([], console, PLAIN),
+        ([], file, PLAIN),
+        ([console], file, PLAIN),
+        ([console], lambda: file(filter_=redact), REDACTED),
+    ],
 )
-def test_handler_that_the_task_adds_causes_a_warning_only_if_lines_are_missing(existing, added, lines, warnings):
+def test_handler_that_the_task_adds_counts_immediately(existing, added, lines, warnings):
     def body() -> None:
+        log.info("before")
         log.addHandler(added())
         sign_in()
 
     with running(body, lambda: [create() for create in existing]) as handle:
-        assert (handle.log(), len(warnings)) == (lines, 0 if lines else 1)
+        assert (handle.log(), warnings) == (["before"] * len(existing) + lines, [])
+
+
+def test_line_without_a_handler_is_stored_if_python_prints_it(capsys):
+    def body() -> None:
+        log.info("quiet")
+        log.warning("loud")
+
+    with running(body, list) as handle:
+        assert (handle.log(), capsys.readouterr().err) == (["loud"], "loud\n")
+
+
+def test_hosts_configuration_is_restored():
+    before, handler = (logging.getLogRecordFactory(), logging.lastResort), console(filter_=redact)
+    with running(sign_in, lambda: [handler]) as handle:
+        assert handle.log() == REDACTED
+    assert (logging.getLogRecordFactory(), logging.lastResort) == before
+    assert (log.handlers, handler.filters) == ([handler], [redact])
 
 
 @pytest.mark.parametrize("store_log", [False, True])
-@pytest.mark.parametrize("is_before_start", [False, True])
 @pytest.mark.parametrize(("source", "level"), [("", logging.INFO), (".audit", logging.INFO), (".audit", logging.DEBUG)])
-def test_flushed_line_of_a_web_request_is_not_the_tasks(source, level, is_before_start, store_log, monkeypatch):
+def test_flushed_line_of_a_web_request_is_not_the_tasks(source, level, store_log, monkeypatch):
     audit, target, kept = log.getChild("audit"), file(), []
     monkeypatch.setattr(audit, "handlers", [target])
 
@@ -274,8 +310,6 @@ def test_flushed_line_of_a_web_request_is_not_the_tasks(source, level, is_before
 
     def create_handlers():
         log.handlers = [MemoryHandler(100, target=target)]
-        if not is_before_start:
-            capture_task_lines()
         logging.getLogger(log.name + source).log(level, "foreign")
         return log.handlers
 

@@ -15,16 +15,17 @@ from typing import Any
 import attrs
 import pytest
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[4]
 SERVER = """
-import asyncio, contextlib, datetime, io, json, logging, logging.config, logging.handlers, os, queue, signal, sys
-import threading, traceback
+import asyncio, contextlib, copy, datetime, io, json, logging, logging.config, logging.handlers, os, queue, signal
+import sys, threading, traceback
 import structlog
 from tests.unit.worker.jobs import create_context
 from tq.attempt.outcomes import STOPPED_OUTCOME
 from tq.attempt.logger import pinned_logger
-from tq.worker import log as worker_log
-from tq.worker.attempts import log_capture
+from tq.worker.logs import capture, lines
+from tq.worker.logs.console import configure_logging
+from tq.attempt import log_capture
 from tq.worker.context import CURRENT
 
 class Mask(logging.Filter):
@@ -39,6 +40,14 @@ class MaskingFormatter(logging.Formatter):
 class Broken:
     def __repr__(self):
         raise RuntimeError
+
+class MaskingConsole(logging.StreamHandler):
+    def emit(self, record):
+        self.stream.write(self.format(record).replace("SECRET", "***") + "\\n")
+
+def masked_copy(record):
+    record = copy.copy(record)
+    return Mask().filter(record) and record
 
 def mask(_logger, _method, values):
     return {**values, "event": values["event"].replace("SECRET", "***")}
@@ -59,8 +68,10 @@ def file(**options):
 
 def queued(handler):
     logging.root.removeHandler(handler)
-    listener = logging.handlers.QueueListener(queue.SimpleQueue(), handler, respect_handler_level=True)
+    listener = logging.handlers.QueueListener(queue.Queue(), handler, respect_handler_level=True)
     listener.start()
+    listener.queue.put(logging.makeLogRecord({'levelno': -1}))
+    listener.queue.join()  # The listener's thread has now reached its loop.
     add(logging.handlers.QueueHandler(listener.queue))
     ends.append(listener.stop)
 
@@ -75,13 +86,14 @@ for request in iter(sys.stdin.readline, ""):
     os.dup2(os.open("worker.log", os.O_WRONLY | os.O_CREAT), 1)
     os.dup2(1, 2)
     try:
-        worker_log.configure_logging("info", format_)
+        configure_logging("info", format_)
         log, slog, context = logging.getLogger("shop"), structlog.get_logger(), create_context()
         with pinned_logger():
             exec(setup)
+            capture.refresh()
             CURRENT.set(context)
             exec(task)
-            worker_log.report_dropped_lines(context)
+            lines.report_dropped_lines(context)
         for end in ends:
             end()
         sys.stdout.flush()
@@ -131,6 +143,7 @@ def run(server: subprocess.Popen[str], tmp_path: Path) -> Run:
 
 FORMATS = pytest.mark.parametrize("format_", ["text", "json"])
 THROUGH_LOGGING = "logger_factory=structlog.stdlib.LoggerFactory()"
+COLOURED_THROUGH_LOGGING = f"structlog.configure([structlog.dev.ConsoleRenderer(colors=True)], {THROUGH_LOGGING})"
 WRAPPED = f"structlog.configure([structlog.stdlib.ProcessorFormatter.wrap_for_formatter], {THROUGH_LOGGING})"
 MASKING_PROCESSORS = (
     "structlog.stdlib.ProcessorFormatter(processor=lambda *args: structlog.dev.ConsoleRenderer()(None, '', "
@@ -148,6 +161,10 @@ MASKING_PROCESSORS = (
         ("file(filter=Mask())", "log"),
         ("file(formatter=MaskingFormatter())", "log"),
         ("file(); console(filter=Mask())", "log"),
+        ("file(); file(filter=Mask())", "log"),
+        ("file(formatter=MaskingFormatter()); file()", "log"),
+        ("file(filter=masked_copy)", "log"),
+        ("console(formatter=logging.Formatter('mine %(message)s'), filter=masked_copy)", "log"),
         ("structlog.get_config()['processors'].insert(-1, mask)", "slog"),
         ("structlog.configure([mask, structlog.processors.JSONRenderer()])", "slog"),
         (
@@ -174,6 +191,12 @@ def test_redaction_applies_to_the_log_and_the_kept_lines(run: Run, setup: str, l
         "console(level='ERROR'); file()",
         "console(filter=lambda record: False)",
         "console(); file(filter=Mask())",
+        "console(); file(filter=masked_copy)",
+        "console(); file(formatter=MaskingFormatter())",
+        "console(formatter=logging.Formatter('mine %(message)s')); file(filter=Mask())",
+        "file(filter=lambda record: True); console(filter=Mask())",
+        "add(MaskingConsole())",
+        "file(); queued(file(filter=Mask()))",
         "file(level='ERROR')",
         "file(filter=lambda record: False)",
         "queued(console(filter=Mask()))",
@@ -247,7 +270,6 @@ def test_only_written_lines_count_toward_the_rate_limit(run: Run) -> None:
         "{'cycle': (lambda items: items.append(items) or items)([])}",
         "{'broken': Broken(), 'inside': [Broken()]}",
         "{'exception': ValueError('x'), 'stack': 5}",
-        "{'name': 'Ada', 'message': 'hello', 'args': 1}",
     ],
 )
 def test_any_value_can_be_logged(run: Run, values: str, format_: str) -> None:
@@ -257,19 +279,69 @@ def test_any_value_can_be_logged(run: Run, values: str, format_: str) -> None:
     assert format_ == "text" or len(result.lines) == 2
 
 
+def test_message_that_does_not_fit_its_arguments_is_reported(run: Run) -> None:
+    result = run("", "log.info('%d', 'x'); log.info('next')")
+    assert (result.log.count("TypeError"), result.kept.split()[-1]) == (1, "next")
+
+
+def configured(**config: object) -> str:
+    return f"logging.config.dictConfig({ {'version': 1, 'disable_existing_loggers': False, **config}!r})"
+
+
+TO_FILE = {"file": {"class": "logging.FileHandler", "filename": "own.log"}}
+
+
+@pytest.mark.parametrize("is_configured_by_task", [False, True])
 @pytest.mark.parametrize(
-    ("setup", "task"),
+    "setup",
     [
-        ("", "slog.info('%d SECRET', 'x')"),
-        ("", "asyncio.run(slog.ainfo('%d SECRET', 'x'))"),
-        ("console(filter=lambda record: 1 / 0)", "log.info('SECRET')"),
-        ("structlog.configure([lambda *_: 1 / 0], structlog.stdlib.BoundLogger)", "slog.info('SECRET')"),
+        "",
+        "logging.basicConfig()",
+        "logging.basicConfig(level='INFO', stream=sys.stdout)",
+        configured(handlers=TO_FILE, root={"level": "INFO", "handlers": ["file"]}),
+        "log.addHandler(logging.NullHandler())",
+        "log.addHandler(logging.FileHandler('own.log')); console()",
+        "logging.root.removeHandler(file())",
     ],
 )
-def test_a_failed_log_call_is_reported_and_does_not_raise(run: Run, setup: str, task: str) -> None:
-    result = run(setup, task, "json")
-    assert [(line["level"], line["id"]) for line in result.lines] == [("error", result.id)]
-    assert "SECRET" not in result.log
+def test_record_appears_once_with_its_fields(run: Run, setup: str, is_configured_by_task: bool) -> None:
+    task = "log.debug('quiet'); log.info('order %d', 7, extra={'of': 'ana'})"
+    result = run("", f"{setup}\n{task}", "json") if is_configured_by_task else run(setup, task, "json")
+    (line,) = result.lines
+    assert line.items() >= {"level": "info", "event": "order 7", "logger": "shop", "id": result.id, "of": "ana"}.items()
+    assert result.kept.split(" ", 1)[1] == "info shop: order 7 of=ana"
+
+
+@pytest.mark.parametrize("earlier", ["", "library.addHandler(logging.NullHandler())"])
+def test_basic_config_works_after_earlier_lines(run: Run, earlier: str, tmp_path: Path) -> None:
+    setup = f"library = logging.getLogger('library')\n{earlier}\nlibrary.info('early')"
+    result = run(setup, "logging.basicConfig(filename='own.log'); library.info('late')", "json")
+    assert [line["event"] for line in result.lines] == ["early", "late"]
+    assert (tmp_path / "own.log").read_text() == "INFO:library:late\n"
+
+
+def test_own_console_format_is_kept_and_stored_once(run: Run, tmp_path: Path) -> None:
+    result = run("logging.basicConfig(format='mine %(message)s')", "log.info('paid')", "json")
+    assert ([line["event"] for line in result.lines], result.kept) == (["mine paid"], "mine paid")
+
+
+def test_other_handlers_get_the_lines_that_exceed_the_rate_limit(run: Run, tmp_path: Path) -> None:
+    result = run("log_capture.LINES_MAX = 1; file()", "log.info('one'); log.info('two')", "json")
+    assert [line.get("left_out", line["event"]) for line in result.lines] == ["one", 1]
+    assert (tmp_path / "own.log").read_text() == "one\ntwo\n"
+
+
+def test_disabling_existing_loggers_spares_those_of_tq(run: Run) -> None:
+    setup = f"outbox = logging.getLogger('tq.outbox'); {configured(disable_existing_loggers=True)}"
+    assert [line["event"] for line in run(setup, "log.error('app'); outbox.error('tq')", "json").lines] == ["tq"]
+
+
+@pytest.mark.parametrize(
+    "factory", ["logging.LogRecord", "lambda *args, old=logging.getLogRecordFactory(): old(*args)"]
+)
+def test_application_may_have_its_own_record_factory(run: Run, factory: str) -> None:
+    result = run(f"logging.setLogRecordFactory({factory}); file()", "log.info('paid')")
+    assert (result.log.count("paid"), result.kept.count("paid")) == (1, 1)
 
 
 def test_values_do_not_replace_the_fields_of_a_line(run: Run) -> None:
@@ -282,17 +354,7 @@ def test_values_do_not_replace_the_fields_of_a_line(run: Run) -> None:
 
 
 @FORMATS
-@pytest.mark.parametrize(
-    "setup",
-    [
-        "",
-        "console()",
-        "console(formatter=logging.Formatter('mine %(message)s'))",
-        "queued(console())",
-        "structlog.configure([structlog.dev.ConsoleRenderer(colors=False)], "
-        "logger_factory=structlog.PrintLoggerFactory())",
-    ],
-)
+@pytest.mark.parametrize("setup", ["", "console()", "file()"])
 def test_text_cannot_control_a_terminal_or_begin_a_line(run: Run, setup: str, format_: str) -> None:
     task = r"""
 text = "\x1b]0;title\x07\x1b[8m\x9b2J\r\n2026-01-02T03:04:05Z [error] forged"
@@ -306,18 +368,37 @@ slog.error(text, **{text: text}, exc_info=ValueError(text))
 
 
 @pytest.mark.parametrize(
+    "setup",
+    [
+        "console(formatter=logging.Formatter('mine %(message)s'))",
+        "queued(console())",
+        "structlog.configure([structlog.dev.ConsoleRenderer()], logger_factory=structlog.PrintLoggerFactory())",
+    ],
+)
+def test_kept_lines_in_the_applications_format_cannot_control_a_terminal(run: Run, setup: str) -> None:
+    kept = run(setup, r"text = '\x1b]0;title\x07\x9b2J\r'; log.error(text); slog.error(text)").kept
+    assert kept.count("title") == 2
+    assert not set("\x1b\x07\x9b\r") & set(kept)
+
+
+@pytest.mark.parametrize(
     ("setup", "logger"),
     [
         (r"console(formatter=logging.Formatter('\x1b[32m%(message)s\x1b[0m'))", "log"),
         ("structlog.configure([structlog.dev.ConsoleRenderer(colors=True)])", "slog"),
-        (f"console(); structlog.configure([structlog.dev.ConsoleRenderer(colors=True)], {THROUGH_LOGGING})", "slog"),
-        (f"structlog.configure([structlog.dev.ConsoleRenderer(colors=True)], {THROUGH_LOGGING})", "slog"),
+        (f"logging.basicConfig(format='%(message)s'); {COLOURED_THROUGH_LOGGING}", "slog"),
     ],
 )
 def test_the_colours_of_the_applications_format_stay(run: Run, setup: str, logger: str) -> None:
     result = run(setup, f"{logger}.info('paid')")
     assert "\x1b[0m" in result.log
     assert "x1b" not in result.log + result.kept
+
+
+def test_the_workers_format_drops_the_colours_of_a_message(run: Run) -> None:
+    result = run(COLOURED_THROUGH_LOGGING, "slog.info('paid')")
+    assert "paid" in result.log
+    assert "[0m" not in result.log + result.kept
 
 
 def test_a_handler_that_walks_the_stack_finds_the_call_site(run: Run) -> None:
@@ -337,7 +418,7 @@ add(Bridge())
 def test_a_value_that_logs_itself_does_not_hang_the_task(run: Run, call: str) -> None:
     setup = f"console()\nclass Order:\n    def __repr__(self):\n        {call}\n        return 'Order'"
     lines = run(setup, "repr(Order()); log.info('next')", "json").lines
-    assert [line["error"] for line in lines if line["level"] == "error"] == ["RecursionError"]
+    assert len(lines) < 100
     assert lines[-1]["event"] == "next"
 
 
@@ -396,11 +477,11 @@ os.wait()
 
 def test_long_lines_of_concurrent_threads_do_not_interleave(run: Run) -> None:
     task = """
-from tq.observability import log_bridge, log_setup
+from tq.observability import log_setup
 class Pipe:
     def write(self, data): return os.sched_yield() or os.write(2, data[:256])
 log_setup.configure('info', 'json', raw=Pipe())
-log_bridge.stdlib_hooks.install()
+capture.refresh()
 start = threading.Barrier(4)
 calls = [lambda each=each: [(start.wait(), each.info("x" * 2000)) for _ in range(10)] \
 for each in (log, slog, log, slog)]
@@ -442,7 +523,7 @@ def attempt():
     print('other')
     CURRENT.set(context)
     print('last', end='')
-    worker_log.with_last_lines(context, STOPPED_OUTCOME)
+    lines.with_last_lines(context, STOPPED_OUTCOME)
 thread = threading.Thread(target=attempt)
 thread.start(), thread.join()
 """

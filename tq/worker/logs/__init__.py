@@ -1,0 +1,1 @@
+"""The lines that tasks log. Start with ``capture.py``, which all kinds of worker share."""
