@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.tools.release.pythons import ROOT, supported_pythons
 
 UNIX_ONLY = [
-    "tq/app/embedded/gunicorn.py",  # gunicorn itself needs Unix
+    "tq/app/embedded/hosts.py",  # gunicorn itself needs Unix
     "tq/bench/*",
     "tq/broker/doctor.py",
     "tq/broker/embedded/*",

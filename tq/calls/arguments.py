@@ -11,12 +11,14 @@ A decorator's wrapper can tell both forms apart, so a header records how many ar
 
 from __future__ import annotations
 
+import copy
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
+from types import FunctionType, MethodType
 from typing import Any, Final
 
 from tq.calls.options import SUBMISSION_OPTIONS
-from tq.calls.wrappers import find_strict_wrapper, is_wrapped
 from tq.client.name_hints import OPTION_HINTS
 from tq.errors import InvalidRequest
 from tq.model.enums import POSITIONAL_HEADER, RUN_HEADER
@@ -334,3 +336,85 @@ def keyword_parameters(function: Any) -> tuple[str, ...] | None:
         return None
     names: tuple[str, ...] = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
     return names
+
+
+# ---- Wrappers ----
+#
+# Finds the signature of a decorator's wrapper, which ``inspect.signature`` skips.
+#
+# Only the outermost wrapper is inspected, because it may pass any arguments to the inner ones.
+
+
+def is_wrapped(function: Any) -> bool:
+    """Return whether a wrapper may hide behind the function's signature, and see which arguments are positional."""
+    if isinstance(function, partial):
+        return is_wrapped(function.func)
+    return (
+        hasattr(function, "__wrapped__")
+        or hasattr(function, "__signature__")
+        or (not inspect.isroutine(function) and hasattr(type(function).__call__, "__wrapped__"))
+    )
+
+
+def find_strict_wrapper(function: Any) -> inspect.Signature | None:
+    """Return the signature of the function's outermost wrapper, unless it accepts every form of a call."""
+    is_method = isinstance(function, MethodType)
+    wrapper = function.__func__ if is_method else function
+    if not hasattr(wrapper, "__wrapped__") or isinstance(wrapper, partial):  # A partial adds arguments.
+        return None
+    if (signature := _find_own_signature(wrapper, is_method=is_method)) is None:
+        return None
+    kinds = {parameter.kind for parameter in signature.parameters.values()}
+    return None if kinds == {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD} else signature
+
+
+def _find_own_signature(wrapper: Any, *, is_method: bool) -> inspect.Signature | None:
+    function = wrapper if type(wrapper) is FunctionType else inspect.getattr_static(type(wrapper), "__call__", None)
+    if type(function) is not FunctionType:
+        return None
+    # A copy has neither `__wrapped__`, `__signature__` nor annotations, which may name undefined classes.
+    bare = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
+    bare.__kwdefaults__ = function.__kwdefaults__
+    own = bare if function is wrapper else MethodType(bare, wrapper)
+    try:
+        return inspect.signature(MethodType(own, wrapper) if is_method else own)
+    except ValueError:  # The wrapper has no parameter for the object, so no form of the call fits.
+        return None
+
+
+# ---- Snapshots ----
+#
+# Copies the arguments of a call that is submitted later, because the caller may reuse and change its objects.
+
+
+_IMMUTABLE: Final = frozenset({str, int, float, bool, bytes, type(None)})
+
+
+def snapshot[T](value: T) -> T:
+    """Return a deep copy of a value. An object that cannot be copied, such as one with a lock, is shared instead."""
+    try:
+        copied: T = _copy(value)
+    except RecursionError:  # The value contains itself, which its codec reports.
+        return value
+    return copied
+
+
+def _copy(value: Any) -> Any:
+    cls = value.__class__
+    if cls in _IMMUTABLE:
+        return value
+    # These cases are several times as fast as `deepcopy`.
+    if cls is list or cls is tuple:
+        return cls([item if item.__class__ in _IMMUTABLE else _copy(item) for item in value])
+    if cls is dict:
+        return {key: item if item.__class__ in _IMMUTABLE else _copy(item) for key, item in value.items()}
+    try:
+        return copy.deepcopy(value)
+    except Exception:  # noqa: BLE001  # A class can refuse in any way, as a dict with attribute access does.
+        return _copy_items(value) if isinstance(value, dict) else value
+
+
+def _copy_items(mapping: dict[Any, Any]) -> dict[Any, Any]:
+    copied = dict.__new__(mapping.__class__)  # Its own methods may refuse changes.
+    dict.update(copied, _copy(dict(mapping)))
+    return copied

@@ -24,13 +24,12 @@ import attrs
 from tq.attempt.logger import get_log
 from tq.attempt.state import AttemptState
 from tq.calls.definition import TaskCall
-from tq.calls.edited_policy import earlier_policy
 from tq.calls.effects import Effects, client_call
 from tq.calls.identity import Identity, identify_value
 from tq.calls.interfaces import AppInterface
 from tq.client.ids import TaskId, to_bytes
 from tq.client.models import Submitted, TaskInfo
-from tq.client.specs import TaskSpec
+from tq.client.specs import Retry, TaskSpec
 from tq.client.sync_client import Client
 from tq.errors import BatchRefused, Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
 from tq.model.enums import PART_PAYLOAD, PART_RESULT, RUN_HEADER, VARIABLE_PAYLOAD_HEADER
@@ -239,3 +238,25 @@ def _warn_self_duplicate(context: AttemptState) -> None:
         type=context.type,
         hint="this task still holds the key. To run it again with new arguments, call its `continue_as_new(...)`.",
     )
+
+
+# ---- Changed policies ----
+#
+# Lets a repeated request use the policy (``declared_options.POLICY``) of its first submission.
+
+
+def earlier_policy(app: AppInterface, spec: TaskSpec, conflict: TqError | None) -> dict[str, Any]:
+    """Return the differing values that ``conflict`` reports, for the options that ``spec`` has from its declaration."""
+    if conflict is None or "earlier" not in conflict.detail or spec.type not in app.tasks:
+        return {}
+    policy = {name: _from_wire(name, value) for name, value in conflict.detail["earlier"].items()}
+    options: dict[str, Any] = {name: app.tasks[spec.type].chosen.get(name) for name in policy}
+    declared = attrs.evolve(spec, **options)  # This converts durations to seconds.
+    return {name: value for name, value in policy.items() if getattr(spec, name) == getattr(declared, name)}
+
+
+def _from_wire(name: str, value: Any) -> Retry | float | None:
+    if name == "retry":
+        attempts_max, *thousandths = value
+        return Retry(attempts_max, *[each / 1000 for each in thousandths])
+    return None if value is None else float(value / 1000)

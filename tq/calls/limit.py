@@ -11,8 +11,7 @@ import attrs
 
 from tq.attempt.charges import charges_of
 from tq.attempt.logger import warn
-from tq.client.rate_spelling import normalize_rate
-from tq.client.validation import check_bool, normalize_number, reject_ambiguous_enum
+from tq.client.validation import check_bool, normalize_number, normalize_rate, reject_ambiguous_enum
 from tq.errors import ConfigError, InvalidRequest
 from tq.limits import LIMIT_UNITS_MAX
 from tq.model import named_limits

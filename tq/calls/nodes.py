@@ -14,13 +14,14 @@ from typing import Any, NamedTuple, Unpack
 
 import attrs
 
+from tq.calls.arguments import snapshot
 from tq.calls.definition import Definition, TaskCall
 from tq.calls.interfaces import AppInterface
 from tq.calls.options import Options
-from tq.calls.snapshots import snapshot
 from tq.client.ids import TaskId, to_bytes
 from tq.client.models import TaskInfo
 from tq.client.specs import After, TaskSpec, with_dependencies
+from tq.errors import InvalidRequest
 from tq.model.enums import PROMISE_KEY_HEADER
 from tq.model.input_markers import GROUP_MARKERS, KEEP_FAILED_MARKER, SKIP_FAILED_MARKER
 from tq.util.user_keys import KeyValue, as_key
@@ -276,3 +277,27 @@ def _find_predecessor(nodes: Nodes, group_index: int) -> tuple[int, str] | None:
             return None
         node = nodes[min(node.members[:1] + node.steps[:1])]
     return node.after
+
+
+# ---- Nested groups ----
+#
+# Rejects a nested group whose ``failed`` argument would have no effect.
+#
+# The policy is applied by the reader of a group's results. A group that is a member's result has no reader of its own,
+# so it follows the policy of the outermost group whose results contain it.
+
+
+def check_nested_policies(nodes: Nodes) -> None:
+    inherited: dict[int, str] = {}
+    for index in reversed(range(len(nodes))):  # A group comes after its members.
+        node = nodes[index]
+        if isinstance(node, GroupNode) and node.members:
+            policy = inherited.get(index, node.failed)
+            inherited.update({member: policy for member in node.members if isinstance(nodes[member], GroupNode)})
+            if node.failed not in ("stop", policy):
+                raise InvalidRequest(
+                    f'the group that contains {nodes[node.members[0]].name} cannot have failed="{node.failed}", '
+                    f'because its results are part of an outer group with failed="{policy}". Add a task after the '
+                    "inner group with `.then(...)`, or set `failed` only on the outer group",
+                    detail={"field": "failed"},
+                )

@@ -15,7 +15,7 @@ from tests.unit.app.client_middleware import RequestId
 from tests.unit.app.custom_codecs import Randomized
 from tests.unit.contrib.outbox.fixtures import url
 from tq import App, BatchRefused, BrokerUnavailable, Conflict, TaskSpec, group
-from tq.client.operations import repeats as client_repeats
+from tq.client.operations import duplicates as client_repeats
 from tq.contrib.opentelemetry import TracingClient
 from tq.contrib.outbox import Relay
 from tq.contrib.sentry import SentryClient

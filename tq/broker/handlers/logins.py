@@ -6,7 +6,7 @@ from typing import Final
 
 import attrs
 
-from tq.broker.authn import ended_logins
+from tq.broker.authn import logins
 from tq.broker.authn.authentication import Authenticator, principal_id
 from tq.broker.authz.authorization import KeyRateLimiter
 from tq.broker.core.deferred_replies import make_responder
@@ -37,4 +37,4 @@ class LoginHandlers:
         """Propose the end of a login. Only a caller that has the token can compute its digest."""
         self._rate_limiter.consume(principal_id(requester.principal), LOGOUTS_PER_S, 1)
         done = make_responder(requester, message.rid, lambda _result, index: m.LogOutReply(message.rid, index))
-        self._propose(ended_logins.build_command(message.digest), 1, COMMAND_BYTES, done)
+        self._propose(logins.build_command(message.digest), 1, COMMAND_BYTES, done)

@@ -9,9 +9,8 @@ from tq.client import decode
 from tq.client.effects import Operation
 from tq.client.models import QueueSettings
 from tq.client.operations.base import BaseOperations
-from tq.client.rate_spelling import normalize_rate
 from tq.client.specs import Retry, encode_retry
-from tq.client.validation import check_text, encode_option, sanitize_text
+from tq.client.validation import check_text, encode_option, normalize_rate, sanitize_text
 from tq.model import rates
 from tq.model.admin_options import QUEUE
 from tq.model.task_options import Field

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from tq import limits
 from tq.client.effects import Operation, bind_request
 from tq.client.operations.base import BaseOperations
-from tq.client.shared_wait import PARTS_OUTCOME as PARTS_OUTCOME
+from tq.client.shared_wait import PARTS_OUTCOME
 from tq.errors import Backpressure, BrokerUnavailable, NotFound, Unsupported
 from tq.model.enums import FINAL_STATE_NAMES
 from tq.model.views import TaskView

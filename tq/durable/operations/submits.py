@@ -26,19 +26,18 @@ from tq.calls import duplicates
 from tq.calls.definition import TaskCall
 from tq.calls.effects import Effect, Effects, arun_effects, client_call, run_effects
 from tq.calls.interfaces import AppInterface
-from tq.calls.nested_policies import check_nested_policies
-from tq.calls.nodes import GroupNode, NodeTask, Role, TaskNode
+from tq.calls.nodes import GroupNode, NodeTask, Role, TaskNode, check_nested_policies
 from tq.calls.options import Undo
 from tq.calls.submit import DuplicateCheck, submit_nodes
 from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.models import Submitted
+from tq.client.operations.duplicates import credit_own, credit_resent
 from tq.client.operations.outbox import (
     all_or_nothing,
     call_and_await_writes,
     current_outbox,
     without_transaction_advice,
 )
-from tq.client.own_duplicates import credit_own, credit_resent
 from tq.client.specs import After, TaskSpec
 from tq.client.sync_client import Client
 from tq.durable.context import CURRENT, DurableContext, context_outside_step

@@ -32,7 +32,8 @@ from tq.calls.interfaces import AppInterface
 from tq.client import decode
 from tq.client.ids import to_bytes
 from tq.client.models import TaskInfo
-from tq.client.operations.watches import PARTS_OUTCOME, Watch
+from tq.client.operations.watches import Watch
+from tq.client.shared_wait import PARTS_OUTCOME
 from tq.client.sync_client import Client
 from tq.client.validation import to_ms
 from tq.durable.operations.continuation import check_wait

@@ -17,8 +17,7 @@ from typing import Any, Final, Protocol
 import attrs
 
 from tq import limits
-from tq.client.rate_spelling import normalize_rate
-from tq.client.validation import is_unicode
+from tq.client.validation import is_unicode, normalize_rate
 from tq.errors import InvalidRequest
 from tq.model import rates
 from tq.model import task_options as options

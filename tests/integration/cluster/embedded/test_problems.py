@@ -13,7 +13,7 @@ from tests.integration.cluster.embedded import dying_tasks
 from tests.integration.cluster.embedded.queues import GUIDE_FILES, WAIT_S, run_script, until
 from tests.support.outbox import begin_outbox
 from tq import App, Snooze
-from tq.app.embedded import problem_watch
+from tq.app.embedded import problems as problem_watch
 from tq.bench.processes import TQ_COMMAND
 from tq.contrib.outbox import create_tables
 

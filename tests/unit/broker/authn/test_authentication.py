@@ -11,7 +11,7 @@ from tests.unit.broker.rig import BrokerRig, Peer, complete, task, task_id
 from tq.auth import api_keys, logins
 from tq.auth.api_keys import ApiKey
 from tq.auth.logins import LOGIN_MS
-from tq.broker.authn import ended_logins
+from tq.broker.authn import logins as ended_logins
 from tq.broker.core.principal import ADMIN_KEY_FILE_CLIENT, KEYLESS_LOCAL_CLIENT, UNAUTHENTICATED, UNRESTRICTED
 from tq.broker.handlers.logins import LOGOUTS_PER_S
 from tq.errors import InvalidRequest, PermissionDenied, RateLimited, SessionLost, Unauthenticated, Unsupported

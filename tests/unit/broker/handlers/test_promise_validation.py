@@ -11,7 +11,7 @@ import pytest
 from tests.unit.app import shapes
 from tests.unit.broker.rig import BrokerRig
 from tq import App
-from tq.broker.handlers.promise_validation import find_violation
+from tq.broker.handlers.promises import find_violation
 from tq.errors import InvalidRequest
 from tq.model.enums import PROMISE_SCHEMA_HEADER, Outcome, SettleOutcome
 from tq.model.task_spec import JSON, Spec, encode

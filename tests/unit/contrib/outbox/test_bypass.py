@@ -10,8 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from tq import App, Client, InvalidState
-from tq.client.operations.outbox import use_outbox
-from tq.client.operations.outbox_bypass import IMMEDIATE_WRITES
+from tq.client.operations.outbox import IMMEDIATE_WRITES, use_outbox
 from tq.contrib.outbox import outbox
 from tq.testing import memory_broker
 

@@ -13,12 +13,14 @@ matched with those too.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Final
+from uuid import UUID
 
 from tq import limits
 from tq.client.effects import Operation
 from tq.client.models import Submitted
 from tq.client.operations.base import BaseOperations
+from tq.client.specs import TaskSpec
 from tq.errors import NotFound, PermissionDenied, TqError
 from tq.model.declared_options import POLICY
 from tq.model.enums import POSITIONAL_HEADER
@@ -124,3 +126,34 @@ def _read_headers(operations: BaseOperations, id: bytes, timeout: Seconds | None
     except NotFound, PermissionDenied:
         return None
     return dict(reply.task.get("headers") or {})
+
+
+# ---- A call's own earlier copy ----
+#
+# Reports a task as created if the broker has found only an earlier copy of the same call.
+#
+# A call reaches the broker twice if its response was lost, or if a durable task replays it.
+
+
+_RANDOM_ID_VERSION: Final = 7
+
+
+def credit_own(item: Submitted, own_id: bytes) -> Submitted:
+    """Report a duplicate as created if it has ``own_id``, which no other call can have used."""
+    is_own = item.outcome == "duplicate" and item.raw_id == own_id
+    return Submitted(item.raw_id, "created", item.state) if is_own else item
+
+
+def credit_resent(item: Submitted, new_id: bytes) -> Submitted:
+    """Apply ``credit_own`` to a broker's response, which omits the ID and state of a hidden task.
+
+    ``new_id`` is an ID that the client has generated. ``Client.once`` derives it from a key, so an earlier
+    call can have used it.
+    """
+    is_random = UUID(bytes=new_id).version == _RANDOM_ID_VERSION
+    return credit_own(item, new_id) if is_random and item.state is not None else item
+
+
+def credit_task(spec: TaskSpec, id: bytes, item: Submitted) -> Submitted:
+    """Apply ``credit_resent`` if the client has generated the task's ID."""
+    return credit_resent(item, id) if item.outcome == "duplicate" and spec.id is None else item
