@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tq import Client
 from tq.bench.processes import Broker, ProcessFailed
-from tq.observability.node_diagnostics import find_corrupt_nodes
+from tq.diagnosis.nodes import find_corrupt_nodes
 from tq.store.lmdb_pages import Pages, find_headers
 from tq.system import RealDisk
 

@@ -26,7 +26,7 @@ from tq.bench.measurements import format_figure
 from tq.bench.processes import ProcessFailed, interrupt_on_sigterm
 from tq.bench.tasks import NOOP
 from tq.bench.testbed import BenchCluster
-from tq.observability.sizing import Retention, Traffic, estimate_store_size
+from tq.diagnosis.sizing import Retention, Traffic, estimate_store_size
 from tq.util.quantities import format_bytes
 
 PAYLOADS = (100, 1_000, 3_000, 10_000, 100_000)

@@ -7,9 +7,9 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from tq.cli.continuing_steps import IDS_CHECKED_MAX, collect_notes
+from tq.diagnosis.tasks import advise
 from tq.errors import InvalidState, NotFound, PermissionDenied
 from tq.model.enums import NO_PARTS
-from tq.util.shell_quote import command
 
 if TYPE_CHECKING:
     from tq.client.sync_client import Client
@@ -30,11 +30,7 @@ def _build_notes(client: Client, ids: Sequence[str]) -> Iterator[str]:
             step, owner, state = owners[-1]
             if owner not in seen:
                 seen.add(owner)
-                retry = command("tq retry --workflow {}", step)
-                yield (
-                    f"task {owner} has returned this workflow, and stays {state} if you retry only a step. Retry it "
-                    f"with `{retry}`"
-                )
+                yield str(advise("failed_owner", {}, owner=owner, state=state, step=step))
 
 
 def _iter_failed_owners(client: Client, id: str) -> Iterator[tuple[str, str, str]]:

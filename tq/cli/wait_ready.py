@@ -44,7 +44,7 @@ class CopyWatch:
 
     def update(self, status: ClusterStatus) -> bool:
         """Print the progress if a report is due, and return whether any copy has advanced."""
-        from tq.observability.node_diagnostics import describe_copy_progress
+        from tq.diagnosis.nodes import describe_copy_progress
 
         has_advanced, reports = False, []
         for node in status["nodes"]:

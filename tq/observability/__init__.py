@@ -1,5 +1,4 @@
-"""Logging, metrics and diagnostics.
+"""Logging and metrics.
 
-Start with ``log_setup.py`` for logging, ``metrics.py`` for Prometheus, or ``diagnostics.py`` for the problems that tq
-reports to operators.
+Start with ``log_setup.py`` for logging, or ``metrics.py`` for Prometheus.
 """

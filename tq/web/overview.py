@@ -10,10 +10,10 @@ import attrs
 
 from tq.client.models import FailureGroup, History, QueueInfo, WorkerInfo
 from tq.client.operations.named_limits import LimitInfo
+from tq.diagnosis.findings import Problem
+from tq.diagnosis.inspection import list_problems
 from tq.errors import PermissionDenied, TqError, Unauthenticated
 from tq.model.status import ClusterStatus
-from tq.observability.diagnostics import list_problems
-from tq.observability.node_diagnostics import Problem
 from tq.web.request_context import RequestContext
 
 LEADER_TIMEOUT_S: Final = 1.5

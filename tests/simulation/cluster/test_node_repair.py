@@ -11,8 +11,8 @@ from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equ
 from tq.broker.cluster.corruption_reports import REPORT_EXPIRY_MS
 from tq.broker.offline import rebuild
 from tq.broker.replica.snapshot_create import SnapshotCreator
+from tq.diagnosis.nodes import find_node_problems
 from tq.errors import Backpressure, BrokerUnavailable, InvalidRequest, NotLeader
-from tq.observability.node_diagnostics import find_node_problems
 from tq.protocol import messages as m
 from tq.sim.cluster import SimCluster
 

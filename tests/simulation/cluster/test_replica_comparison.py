@@ -8,9 +8,9 @@ import pytest
 
 from tests.simulation.cluster.three_brokers import NAMES, Brokers
 from tq.broker.replica.entry_failure import EntryFailed
+from tq.diagnosis.nodes import find_node_problems
 from tq.errors import DataDamaged
 from tq.model.enums import STATE_NAMES, State
-from tq.observability.node_diagnostics import find_node_problems
 from tq.statemachine.apply import StateMachine
 from tq.store import keys
 from tq.store.tables import Table

@@ -2,9 +2,9 @@
 
 import pytest
 
+from tests.support.explanations import list_queue_problems
 from tq import App, sleep
 from tq.broker.stats.blocked_schedules import REPORTED_PER_QUEUE_MAX
-from tq.observability.diagnostics import check_queue
 from tq.testing import cluster, memory_broker
 
 DAY_S = 86_400
@@ -16,7 +16,7 @@ REMEDIES = {
 
 
 def list_notes(client):
-    problems = [problem for queue in client.queues() for problem in check_queue(queue, None)]
+    problems = [problem for queue in client.queues() for problem in list_queue_problems(queue, None)]
     return [(problem.about, problem.urgency) for problem in problems if problem.code == "schedule_blocked"]
 
 

@@ -2,10 +2,10 @@
 
 import pytest
 
+from tests.support.explanations import list_queue_problems
 from tq import Retry
 from tq.model.hooks import read_watched_id
 from tq.model.notices import NOTICE_HEADER, NOTICE_QUEUE, notice_type
-from tq.observability.diagnostics import check_queue
 from tq.testing import memory_broker
 
 KEEP_S = 60
@@ -51,7 +51,7 @@ def test_notice_is_delivered_and_changes_nothing_else(ending, deletion):
         DELETIONS[deletion](broker, id)
         broker.advance(5)
         assert [task.id for task in client.list(queue="celery").tasks] == ([id] if deletion == "none" else [])
-        assert check_queue(client.queues(name=NOTICE_QUEUE)[0], []) == []
+        assert list_queue_problems(client.queues(name=NOTICE_QUEUE)[0], []) == []
         with client.register_worker(["add", notice_type("celery")], ["celery", NOTICE_QUEUE]) as session:
             assert [(list(one.queues), list(one.types)) for one in client.workers()] == [(["celery"], ["add"])]
             assert [read_watched_id(grant.payload) for grant in session.claim(5)] == [id]

@@ -7,6 +7,7 @@ from itertools import pairwise
 
 from tests.simulation.statemachine import indexes
 from tests.simulation.statemachine.model_formats import lowest_format
+from tests.support.explanations import explain
 from tq.model.enums import FINAL_STATES, EventKind, Reason, State
 from tq.model.task_spec import parse
 from tq.statemachine import commands as c
@@ -71,7 +72,7 @@ class ReplicaPair:
             self._check_awake()
         for id in ids:  # Queries must succeed for every task
             queries.get_task(self.txn, id, 7)
-            queries.explain(self.txn, id, self.machines[0].time_ms, None)
+            explain(self.txn, id, self.machines[0].time_ms, None)
 
     def _check_awake(self) -> None:
         txn = self.txn

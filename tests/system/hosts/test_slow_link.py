@@ -15,8 +15,8 @@ from tests.system.hosts.machines import Machines
 from tests.system.hosts.network import Network, skip_reason
 from tq import Client, TaskSpec, limits
 from tq.bench.processes import TQ_COMMAND
+from tq.diagnosis.nodes import describe_copy_progress
 from tq.errors import TqError
-from tq.observability.node_diagnostics import describe_copy_progress
 
 pytestmark = pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason()))
 

@@ -4,7 +4,7 @@ import anyio
 import pytest
 
 from tq import App
-from tq.observability.diagnostics import list_problems
+from tq.diagnosis.inspection import list_problems
 from tq.testing import memory_broker
 from tq.web.overview import Overview
 

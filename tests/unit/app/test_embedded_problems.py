@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from tq import App, BrokerUnavailable, Fatal, TaskFailed
-from tq.observability.inspection import Inspection
-from tq.observability.problem_news import REMINDER_S, ProblemNews
+from tq.diagnosis.inspection import Inspection
+from tq.diagnosis.news import REMINDER_S, ProblemNews
 from tq.testing import memory_broker
 
 app = App()

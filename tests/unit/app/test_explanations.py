@@ -5,7 +5,7 @@ import trio
 
 from tests.unit.broker.authn.guarded import ADMIN
 from tq import App, Fatal, Finished, JsonCodec, Middleware, Snooze, WaitTimeout, group, step
-from tq.observability.diagnostics import list_problems
+from tq.diagnosis.inspection import list_problems
 from tq.testing import memory_broker
 from tq.util.redact import mask_secrets
 from tq.web.overview import Overview

@@ -10,7 +10,7 @@ from tests.unit.cli.fake import FakeClient, run
 from tq import App
 from tq.broker.core.connection import Connection
 from tq.broker.leader.lost_workers import REPORT_MS
-from tq.observability.diagnostics import list_problems
+from tq.diagnosis.inspection import list_problems
 from tq.testing import memory_broker
 
 app = App()

@@ -7,6 +7,8 @@ import pytest
 
 from tests.unit.cli.fake import run
 from tq import App, Debounce, Fatal, InvalidState, Retry, TaskFailed, group, step
+from tq.diagnosis.failures import count_retryable
+from tq.diagnosis.tasks import is_retry_blocked
 from tq.testing import memory_broker
 
 pytestmark = pytest.mark.roles(app="operator", reason="calls `retry`")
@@ -262,6 +264,31 @@ def test_parent_is_retried_only_after_its_overtaken_child(wait):
         parent.handle.retry()
         parent.handle.result()
         assert parent.prices.applied[:2] == [2, 1]
+
+
+@pytest.mark.parametrize("wait", WAITS)
+def test_nothing_advises_the_retry_of_a_parent_until_it_would_be_accepted(wait):
+    with memory_broker() as broker:
+        parent, client = Parent(broker, WAITS[wait]), broker.client
+
+        def list_advisers():
+            (group,) = [group for group in client.failures() if group.type == "parent"]
+            steps = json.loads(parent.prices.tq("explain", parent.handle.id, "--output", "json").stdout)["next"]
+            advises = {
+                "dry run": client.dry_run("retry", state="dead", type="parent").count,
+                "explain": f"`tq retry {parent.handle.id}`" in " ".join(steps),
+                "doctor": "tq retry --state dead --queue default --type parent" in parent.prices.tq("doctor").stdout,
+                "web UI": count_retryable(group) and not is_retry_blocked(client.explain(parent.handle.id).facts),
+            }
+            return [name for name in advises if advises[name]], " ".join(steps)
+
+        advisers, advice = list_advisers()
+        assert advisers == []
+        assert f"`tq retry --out-of-order {parent.child.id}`" in advice
+        assert client.dry_run("retry", state="dead", type="parent", out_of_order=True).count == 1
+        client.retry(parent.child.id, out_of_order=True)
+        broker.advance(5)
+        assert list_advisers()[0] == ["dry run", "explain", "doctor", "web UI"]
 
 
 def test_override_retries_a_parent_whose_new_code_handles_the_failure():

@@ -9,7 +9,7 @@ import pytest
 from tq import App, Fatal, Retry, TaskFailed, group, sleep, step
 from tq.cli.commands.cluster import fetch_problems
 from tq.cli.commands.doctor import PROBLEM_STATE, _check_cluster
-from tq.observability.diagnostics import FAILING_COUNT_MIN
+from tq.diagnosis.failures import FAILING_COUNT_MIN
 from tq.testing import memory_broker
 
 HANDLED = [

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tq import App, Conflict, InvalidRequest, InvalidState, Retry, TaskExpired, TaskFailed
-from tq.cli.commands.explain import suggest_next_steps
+from tq.diagnosis.tasks import suggest_next_steps
 from tq.errors import ConfigError
 from tq.testing import MemoryBroker, cluster, inline, memory_broker
 

@@ -6,8 +6,8 @@ import pytest
 
 from tq import App, Fatal, InvalidRequest, Unique, sleep
 from tq.cli.commands.cluster import fetch_problems
-from tq.cli.commands.explain import suggest_next_steps
 from tq.cli.output.render import to_json
+from tq.diagnosis.tasks import suggest_next_steps
 from tq.testing import memory_broker
 
 CACHE_S = 10  # The broker reuses its list of failures for a shorter time.

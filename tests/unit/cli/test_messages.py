@@ -9,7 +9,7 @@ from typing import Any
 from syrupy.assertion import SnapshotAssertion
 
 from tests.unit.cli.fake import FACTS, ID, FakeClient, run
-from tq.cli.commands.explain import suggest_next_steps
+from tq.diagnosis.tasks import suggest_next_steps
 
 USAGE_ERRORS = (
     "list --state ded",

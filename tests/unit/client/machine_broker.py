@@ -9,6 +9,7 @@ import threading
 import time
 from typing import Any
 
+from tests.support.explanations import explain
 from tq.errors import TqError, to_wire
 from tq.model.enums import FINAL_STATES, JOB_OPERATIONS
 from tq.protocol import messages as m
@@ -121,7 +122,7 @@ class MachineBroker:
                 )
                 return m.ListReply(rid, self.machine.index, tasks, cursor)
             case m.ExplainTask():
-                explanation, facts = queries.explain(txn, request.id, self.machine.time_ms, Workers(txn))
+                explanation, facts = explain(txn, request.id, self.machine.time_ms, Workers(txn))
                 return m.ExplainReply(rid, self.machine.index, explanation, facts)
             case m.SetQueue():
                 changes = [[name, value] for name, value in request.changes.items()]

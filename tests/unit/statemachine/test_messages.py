@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.explanations import explain
 from tests.unit.statemachine.driver import Driver, id_of
 from tq.errors import TqError
 from tq.model import cbor, legacy_text
@@ -101,7 +102,7 @@ def test_timeout_error_shows_the_timeout_in_every_view(driver) -> None:
     assert "timeout of 1.5 s" in message
     assert task["history"][0]["error"][1] == message
     assert event[5] == ["TimedOut", message]
-    assert queries.explain(driver.txn, id_of(1), driver.now_ms, None)[0].endswith(message)
+    assert explain(driver.txn, id_of(1), driver.now_ms, None)[0].endswith(message)
     search = failures.FailureSearch()
     list(search.run(driver.txn))
     assert [group.message for group in search.groups.values()] == [message]
@@ -123,7 +124,7 @@ def test_rejected_compensation_is_rendered(driver) -> None:
     ((id, fence),) = driver.claim()
     driver.execute(c.StepsAppend([[id, fence, 0, b"row", encode(Spec(id_of(2), "refund", b"")), False]]))
     driver.fail(id, fence, permanent=True)
-    _sentence, facts = queries.explain(driver.txn, id, driver.now_ms, None)
+    _sentence, facts = explain(driver.txn, id, driver.now_ms, None)
     assert facts["refused_undos"] == [[id_of(2), "refund", stored_text.ID_TAKEN().render()]]
     assert_stored(driver, Table.HISTORY, stored_text.ID_TAKEN())
 
@@ -159,7 +160,7 @@ def test_explanations(snapshot: Any) -> None:
     driver.now_ms += 2_000
     driver.advance(Timer.EXPIRES)
     workers = Workers(driver.txn)
-    assert [queries.explain(driver.txn, id_of(n), driver.now_ms, workers)[0] for n in range(1, 30)] == snapshot
+    assert [explain(driver.txn, id_of(n), driver.now_ms, workers)[0] for n in range(1, 30)] == snapshot
 
 
 def test_rejections(snapshot: Any) -> None:

@@ -15,7 +15,7 @@ from tq.net.options import Pins
 from tq.worker.handlers import Handlers
 
 if TYPE_CHECKING:
-    from tq.observability.node_diagnostics import Problem
+    from tq.diagnosis.findings import Problem
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -11,9 +11,10 @@ import attrs
 
 from tq.app.embedded.interfaces import EmbeddableApp
 from tq.client.sync_client import Client
+from tq.diagnosis import rules
+from tq.diagnosis.findings import Problem
+from tq.diagnosis.inspection import Inspection, report_gap
 from tq.errors import ConfigError
-from tq.observability.inspection import UNCHECKED, Inspection
-from tq.observability.node_diagnostics import Problem
 from tq.protocol.addresses import EMBEDDED
 from tq.system import RealClock
 from tq.util.queue_directory import PROBLEMS_LOCK, FileLock, QueueDirectory
@@ -41,17 +42,17 @@ async def afind_problems(app: EmbeddableApp) -> list[Problem]:
 
 
 def report_absent_relay() -> Problem:
-    return Problem(UNCHECKED, "today", "Cannot check the outbox, because this process does not run its relay")
+    return rules.NO_RELAY.find().problem
 
 
 def _find_obstacle(app: EmbeddableApp) -> Problem | None:
     """Return why the app has no usable client. It must not ask an unrelated broker at the default address."""
     if not (app.has_client_override or app.brokers or os.environ.get("TQ_BROKERS")):
-        return Problem(UNCHECKED, "now", "Cannot check the queue, because the app is not embedded in this process")
+        return rules.NOT_EMBEDDED.find().problem
     try:
         _ = app.client
     except ConfigError as error:
-        return Problem(UNCHECKED, "now", f"Cannot check the queue: {error.message.removesuffix('.')}")
+        return report_gap("the queue", error)
     return None
 
 
@@ -107,10 +108,10 @@ class ProblemWatch:
     def _run(self) -> None:
         if self._closed.wait(FIRST_CHECK_S):  # A short script does not need the following modules.
             return
-        from tq.observability.inspection import Inspection
+        from tq.diagnosis.findings import format_fix
+        from tq.diagnosis.inspection import Inspection
+        from tq.diagnosis.news import ProblemNews
         from tq.observability.log_format import escape_entry
-        from tq.observability.node_diagnostics import format_fix
-        from tq.observability.problem_news import ProblemNews
 
         log = logging.getLogger("tq.problems")  # The host's `dictConfig` would disable a logger from import time.
         news, address = ProblemNews(), EMBEDDED + self._directory.root

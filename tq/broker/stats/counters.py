@@ -10,6 +10,7 @@ import attrs
 from tq.broker.core.context import NodeContext
 from tq.broker.core.histogram import Histogram
 from tq.broker.replica.replica import Replica
+from tq.broker.stats.failures import FailureCache
 from tq.broker.stats.key_value_usage import KeyValueUsage
 from tq.broker.stats.queue_summary import QueueSummaryCache
 from tq.broker.stats.rollbacks import Completions, count_rollbacks
@@ -92,6 +93,7 @@ class Statistics:
         self._log_time = replica.log_time
         self.counters = Counters()
         self.completions = Completions()
+        self.failures = FailureCache(replica, self.completions, context.clock)
         self.timeseries = TimeSeries(lambda: applier.machine.task_counts["pending"])
         self.run_times = RunTimes(self.timeseries.is_tracked)
         self.queue_summary = QueueSummaryCache(replica, context.clock)

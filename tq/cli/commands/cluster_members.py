@@ -31,11 +31,7 @@ from tq.cli.options import completion
 from tq.cli.output import render
 from tq.cli.output.progress import REPORT_INTERVAL_S
 from tq.cli.wait_ready import POLL_INTERVAL_S, normalize_status
-from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError
-from tq.model.catch_up import find_leader, list_catching_up
-from tq.model.enums import MembershipStatus, RejectionKind, join_names
-from tq.model.status import ClusterStatus, NodeStatus
-from tq.observability.node_diagnostics import (
+from tq.diagnosis.nodes import (
     describe_copy_progress,
     describe_tolerance,
     describe_vote_condition,
@@ -46,6 +42,10 @@ from tq.observability.node_diagnostics import (
     is_down,
     list_newcomers,
 )
+from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError
+from tq.model.catch_up import find_leader, list_catching_up
+from tq.model.enums import MembershipStatus, RejectionKind, join_names
+from tq.model.status import ClusterStatus, NodeStatus
 from tq.util.quantities import format_bytes
 from tq.util.shell_quote import command as quote_command
 

@@ -411,8 +411,8 @@ def _describe_status(status: ClusterStatus) -> list[str]:
 
     ``problem.about`` names the affected node. Problems of the whole cluster have no such name, and are left out.
     """
-    from tq.observability.diagnostics import list_problems
-    from tq.observability.node_diagnostics import format_headline
+    from tq.diagnosis.inspection import list_problems
+    from tq.diagnosis.nodes import format_headline
 
     return [format_headline(status), *(str(problem) for problem in list_problems(status, (), None) if problem.about)]
 

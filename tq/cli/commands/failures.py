@@ -22,7 +22,6 @@ from tq.cli.base import (
 from tq.cli.console import print_message
 from tq.cli.output import render
 from tq.cli.output.watch import fetch_and_print
-from tq.util.quantities import pluralize
 
 PIPE_COLUMNS = (
     "dead",
@@ -72,13 +71,14 @@ def failures(
             every_s,
             fetch=client.failures,
             to_json=lambda groups: [render.to_json(group) for group in groups],
-            print_table=lambda groups, lines_max: _print_failures(
-                env, [render.to_json(group) for group in groups], lines_max, wide
-            ),
+            print_table=lambda groups, lines_max: _print_failures(env, groups, lines_max, wide),
         )
 
 
-def _print_failures(env: CliEnv, groups: list[dict[str, Any]], lines_max: int | None, wide: bool) -> None:
+def _print_failures(env: CliEnv, failure_groups: list[Any], lines_max: int | None, wide: bool) -> None:
+    from tq.diagnosis.failures import list_caveats
+
+    groups = [render.to_json(group) for group in failure_groups]
     if env.is_terminal():  # The module is omitted to save space. --error also matches a bare class name.
         groups = [
             {**group, "error": group["error"].rpartition(".")[2], "message": _mark_message(group)} for group in groups
@@ -102,26 +102,13 @@ def _print_failures(env: CliEnv, groups: list[dict[str, Any]], lines_max: int | 
                 "some groups have several messages, and show only the latest. List a group's tasks with "
                 "`tq list --error CLASS`"
             )
-        if rolled_back := sum(group["rolled_back"] for group in groups):
-            print_message(f"{pluralize(rolled_back, 'task')} raised Fatal and rolled back, which needs no action")
-        if compensated := sum(group["compensated"] for group in groups) - rolled_back:
+        for caveat in list_caveats(failure_groups):
+            print_message(caveat)
+        if any(group["held_keys"] for group in groups):
             print_message(
-                f"do not retry the {pluralize(compensated, 'compensated task')} in these groups. `tq explain ID` shows "
-                "what to run instead"
-            )
-        if overtaken := sum(group["overtaken"] for group in groups):
-            print_message(
-                f"a retry skips {pluralize(overtaken, 'task')} that later tasks with the same order key have "
-                "overtaken, because it could overwrite newer data"
-            )
-        if held := sum(group["held_keys"] for group in groups):
-            advice = (
-                "To leave such tasks out, pass `--unique-key free` to `tq retry`"
+                "To leave the tasks with held keys out, pass `--unique-key free` to `tq retry`"
                 if any(group["needs_key_filter"] for group in groups)
                 else "Check each task with `tq explain ID`, and retry by ID"
-            )
-            print_message(
-                f"{pluralize(held, 'task')} would run alongside another with the same unique key if retried. {advice}"
             )
 
 

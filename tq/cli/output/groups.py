@@ -1,4 +1,4 @@
-"""Shows a group in ``tq status`` and ``tq explain``, which accept group IDs as well as task IDs."""
+"""Shows a group in ``tq status``, which accepts group IDs as well as task IDs."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ from typing import Any
 from tq.cli.base import CliEnv, Format
 from tq.cli.output import render
 from tq.model.enums import STATE_NAMES
-from tq.model.explain_facts import ExplainFacts
-from tq.observability.task_advice import RERUN_PARENT
 
 FIELDS = (
     "id",
@@ -45,28 +43,3 @@ def format_members(members: dict[str, int]) -> str:
     ]
     parts = [f"{members[name]:,} {name}" for name in names if members.get(name)]
     return f"{members['total']:,}" + (f": {', '.join(parts)}" if parts else "")
-
-
-def suggest_next_steps(facts: ExplainFacts) -> list[str]:
-    """Return advice on what the user can do about the group, with the commands to run."""
-    id = facts["id"]
-    match facts["state"]:
-        case "running":
-            # These are the unfinished members, each as [ID, state].
-            members = facts.get("waits_for")
-            return [
-                *([f"run `tq explain {members[0][0]}` to check the first unfinished member"] if members else []),
-                f"to cancel all members, run `tq cancel {id}`",
-            ]
-        case "completed":
-            return []
-    # The group has ended unsuccessfully. Each of these members is [ID, state].
-    members = facts.get("failed_members")
-    retry = (
-        f"run `tq retry {id}` to retry the members that did not complete, followed by the tasks that depend on the "
-        "group"
-    )
-    return [
-        *([f"run `tq explain {members[0][0]}` to check the first member that did not complete"] if members else []),
-        RERUN_PARENT if facts.get("is_undone_by_parent") else retry,
-    ]

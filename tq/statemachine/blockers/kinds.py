@@ -3,7 +3,7 @@
 A *blocker* is one such reason, with the values that describe it. The code that enforces a rule also decides whether the
 rule blocks a task, so an explanation cannot disagree with a claim. Blockers are never stored.
 
-To add a blocker, add a class here, return it from ``find.py``, and describe it in ``views/explain_pending.py``.
+To add a blocker, add a class here, return it from ``find.py``, and give it a clause in ``explanation/pending.py``.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from tq import limits
 from tq.model import cbor
 from tq.model.enums import State
 from tq.model.step_record import KIND_OFFSET, Kind
-from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.apply_context import ReadContext
 from tq.statemachine.durable import step_log
 from tq.statemachine.tasks.task import Task
 from tq.store import keys
@@ -22,7 +22,7 @@ RECORDS_MAX: Final = 100
 _RECORD_BYTES_MAX: Final = 4 * limits.KIB
 
 
-def read_sole_causes(ctx: ApplyContext, task: Task) -> list[bytes]:
+def read_sole_causes(ctx: ReadContext, task: Task) -> list[bytes]:
     """Return the tasks and groups whose failed waits are all that the retry of a dead task would repeat.
 
     The list is empty if the retry would repeat anything else, or if the records are too many to read.
@@ -45,7 +45,7 @@ def read_sole_causes(ctx: ApplyContext, task: Task) -> list[bytes]:
     return [] if remaining else ids
 
 
-def _read_fields(ctx: ApplyContext, task: Task, number: int, kind: Kind) -> Any:
+def _read_fields(ctx: ReadContext, task: Task, number: int, kind: Kind) -> Any:
     """Return the fields of a short, well-formed record of this kind, or None."""
     row = ctx.txn.get(Table.HISTORY, keys.step_log_row(task.id, number)) or b""
     ctx.read_bytes += len(row)

@@ -35,9 +35,11 @@ from tq.model.failure_facts import FATAL_REASON
 from tq.model.input_markers import DELEGATED_MARKER, GROUP_MARKERS
 from tq.model.task_spec import ON_DONE, parse
 from tq.statemachine import replay_only, stored_text
+from tq.statemachine.apply_context import ReadContext
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import awaited_children, compensated_children, step_log, suspension_record
+from tq.statemachine.explanation.cleanup import is_cleanup_complete
 from tq.statemachine.limits import overtaking
 from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.queues.interning import find_name
@@ -46,8 +48,7 @@ from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.duplicates import is_key_held
 from tq.statemachine.tasks.task import Task
-from tq.statemachine.views.explain_cleanup import is_cleanup_complete
-from tq.statemachine.workflows import inputs, records
+from tq.statemachine.workflows import futile_retries, inputs, records
 from tq.statemachine.workflows.edge_rows import read_edges
 from tq.statemachine.workflows.group import read as read_group
 from tq.store import keys
@@ -187,7 +188,7 @@ class Failure:
     is_rolled_back: bool = False
     unique_hash: bytes = b""  # Set for a dead task with a key that it holds while it runs.
     is_key_held: bool = False
-    is_overtaken: bool | None = None  # None unless the task is dead and can be overtaken.
+    is_overtaken: bool | None = None  # None unless the task is dead and can be overtaken, or has awaited such a task.
     is_compensation: bool = False
     schedule: str = ""  # The name of the schedule that has submitted a dead task.
     ended_ms: int = 0
@@ -313,8 +314,13 @@ def _read_failure(
     is_chosen = has_chosen_rollback(txn, task)
     is_rolled_back = is_chosen and is_cleanup_complete(txn, task)
     may_change |= is_chosen and not is_rolled_back
+    is_overtaken = overtaking.is_overtaken(txn, id) if is_dead and overtaking.has_rank(txn, task) else None
+    ctx = ReadContext(txn) if is_dead and task.flags & t.HAS_CHECKPOINT_OR_STEPS and not steps.is_undone else None
+    if ctx is not None and futile_retries.awaits_overtaken(ctx, task):  # Such a task is never cached.
+        is_overtaken = True
     unique_hash = task.unique_hash if is_dead and task.flags & t.UNIQUE_RUNNING else b""
     first_ms, bytes_searched = _find_first_occurrence(txn, task, error_type, place)
+    bytes_searched += 0 if ctx is None else ctx.read_bytes
     message_hash = blake2b(message.encode(errors="replace"), digest_size=8).digest()
     message = message[:MESSAGE_CHARS_MAX]
     needs_headers = is_dead and (task.flags & t.HAS_PARENTS or crons.has_any(txn))
@@ -335,7 +341,7 @@ def _read_failure(
         is_rolled_back=is_rolled_back,
         unique_hash=unique_hash,
         is_key_held=bool(unique_hash) and is_key_held(txn, unique_hash),
-        is_overtaken=overtaking.is_overtaken(txn, id) if is_dead and overtaking.has_rank(txn, task) else None,
+        is_overtaken=is_overtaken,
         is_compensation=STEP_HEADER in headers,
         schedule=headers.get(CRON_HEADER, ""),
         ended_ms=task.ended_ms if is_dead else 0,

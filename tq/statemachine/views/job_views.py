@@ -6,13 +6,14 @@ entry.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import accumulate, takewhile
 from typing import Final
 
 from tq import limits
 from tq.errors import TqError
 from tq.model.enums import JOB_CANCEL, State
+from tq.statemachine.apply_context import ReadContext
 from tq.statemachine.durable.compensated_children import UndoCache
 from tq.statemachine.tasks.bulk_jobs import (
     CANCEL_SCAN_FACTOR,
@@ -32,6 +33,9 @@ ENDED_PAGE: Final = 100
 UNFINISHED_PAGE: Final = 500
 PAGE_BYTES: Final = limits.MIB
 """A page ends early once the filter has read this many bytes of specs and history, as a payload search does."""
+
+_Check = Callable[[Task], tuple[bool, int]]
+"""Returns whether the operation would skip a matching task, and how many bytes it has read to find out."""
 
 
 def dry_run(
@@ -58,13 +62,14 @@ def dry_run(
         return
     undo_cache: UndoCache = {}
     is_sparing = spares_cancelled(txn, task_filter)
+
+    def check(task: Task) -> tuple[bool, int]:
+        ctx = ReadContext(txn)  # Each task gets a whole read budget.
+        ctx.undo_cache = undo_cache
+        return is_protected(ctx, verb, task, is_sparing=is_sparing, is_out_of_order=is_out_of_order), ctx.read_bytes
+
     for state in states:
-        for page in _scan_ended(txn, matcher, state, until_ms):
-            yield [
-                task
-                for task in page
-                if not is_protected(txn, verb, task, undo_cache, is_sparing=is_sparing, is_out_of_order=is_out_of_order)
-            ]
+        yield from _scan_ended(txn, matcher, state, until_ms, check)
 
 
 def _scan_unfinished(txn: ReadTxn, matcher: Matcher, states: list[State], until_ms: int) -> Iterator[list[Task]]:
@@ -78,28 +83,31 @@ def _scan_unfinished(txn: ReadTxn, matcher: Matcher, states: list[State], until_
         yield page
 
 
-def _scan_ended(txn: ReadTxn, matcher: Matcher, state: State, until_ms: int) -> Iterator[list[Task]]:
+def _scan_ended(txn: ReadTxn, matcher: Matcher, state: State, until_ms: int, check: _Check) -> Iterator[list[Task]]:
     """Yield pages of the matching tasks that reached this final state by ``until_ms``, oldest first."""
     start, stop = keys.ended_range(state, until_ms + 1)
     while rows := txn.scan(Table.ENDED, start, stop, ENDED_PAGE):
         ids = [key[keys.ENDED_ID] for key, _ in rows]
         headers = txn.get_many(Table.TASKS, ids)
-        page, checked_count = _match(matcher, [(id, headers[id]) for id in ids])
+        page, checked_count = _match(matcher, [(id, headers[id]) for id in ids], check)
         # `_match` may stop early. Continue with the first task that it has not checked.
         start = keys.after(rows[-1][0]) if checked_count == len(rows) else rows[checked_count][0]
         yield page
 
 
-def _match(matcher: Matcher, headers: list[Pair]) -> tuple[list[Task], int]:
+def _match(matcher: Matcher, headers: list[Pair], check: _Check = lambda _task: (False, 0)) -> tuple[list[Task], int]:
     """Return the matching tasks among ``(ID, header)`` pairs, and how many were checked before the page ended.
 
-    Some filters also read a task's spec or history, so the page ends once ``matcher`` has read ``PAGE_BYTES``.
+    Some filters also read a task's spec or history, so the page ends once it and ``check`` have read ``PAGE_BYTES``.
     """
     stop_bytes = matcher.spec_bytes + matcher.history_bytes + PAGE_BYTES
     tasks = []
     for checked, (id, raw) in enumerate(headers, 1):
         if matcher.matches(id, raw):
-            tasks.append(unpack(id, raw))
+            is_skipped, read_bytes = check(task := unpack(id, raw))
+            stop_bytes -= read_bytes
+            if not is_skipped:
+                tasks.append(task)
         if matcher.interrupted is not None:
             return tasks, checked - 1
         if matcher.spec_bytes + matcher.history_bytes >= stop_bytes:

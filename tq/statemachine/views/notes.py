@@ -17,7 +17,7 @@ from tq import limits
 from tq.auth.permissions import QueueScope
 from tq.model import cbor
 from tq.model.declaration_notes import DeclarationNote
-from tq.model.enums import State
+from tq.model.enums import Reason, State
 from tq.model.explain_facts import is_argument_error
 from tq.model.notices import NOTICE_QUEUE
 from tq.model.task_spec import parse
@@ -30,7 +30,6 @@ from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.duplicates import scan_shared_keys
 from tq.statemachine.tasks.task import Task
-from tq.statemachine.views.explain_outlook import needs_worker_later
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -140,6 +139,11 @@ def scan_work_notes(machine: StateMachine, txn: ReadTxn, scope: QueueScope, now_
                 yield note
             elif count % rows_per_item == 0:
                 yield None
+
+
+def needs_worker_later(task: Task) -> bool:
+    """Return whether a task is scheduled or waiting. No worker runs a promise, or a task that is cleaning up."""
+    return task.state in (State.SCHEDULED, State.WAITING) and task.reason not in (Reason.UNANSWERED, Reason.CLEANUP)
 
 
 class _Coverage:

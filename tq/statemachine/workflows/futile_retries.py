@@ -17,7 +17,7 @@ from tq.model.enums import State
 from tq.model.input_markers import GROUP_MARKERS
 from tq.model.task_spec import ON_SUCCESS
 from tq.statemachine import replay_only, stored_text
-from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.apply_context import ReadContext
 from tq.statemachine.durable import failed_waits
 from tq.statemachine.limits import overtaking
 from tq.statemachine.log_formats import OVERTAKEN_FORMAT, WITHDRAWALS_FORMAT
@@ -35,7 +35,7 @@ _DEPTH_MAX: Final = 32
 _VISIT_COST_BYTES: Final = 128
 
 
-def validate_retry(ctx: ApplyContext, id: bytes, *, is_named: bool, is_out_of_order: bool = False) -> TqError | None:
+def validate_retry(ctx: ReadContext, id: bytes, *, is_named: bool, is_out_of_order: bool = False) -> TqError | None:
     """Return an error if the task or group ``id`` has failed only because of parts that its retry cannot restart.
 
     ``is_named`` means that the caller has selected the item itself, and not the workflow that ends in it.
@@ -48,7 +48,7 @@ def validate_retry(ctx: ApplyContext, id: bytes, *, is_named: bool, is_out_of_or
     return None
 
 
-def awaits_overtaken(ctx: ApplyContext, task: Task) -> bool:
+def awaits_overtaken(ctx: ReadContext, task: Task) -> bool:
     """Return whether a durable task's retry could only await overtaken tasks, and fail again."""
     return _Search(ctx, task.id, is_named=True, follows_waits=True).awaits_overtaken(task, depth=0)
 
@@ -56,7 +56,7 @@ def awaits_overtaken(ctx: ApplyContext, task: Task) -> bool:
 class _Search:
     """Follows a failure through dependencies, returned workflows and members. A *lost* item cannot be restarted."""
 
-    def __init__(self, ctx: ApplyContext, target: bytes, is_named: bool, *, follows_waits: bool) -> None:
+    def __init__(self, ctx: ReadContext, target: bytes, is_named: bool, *, follows_waits: bool) -> None:
         self.error: InvalidState | None = None  # Why a lost item that still exists cannot be restarted.
         self._ctx, self._target, self._is_named = ctx, target, is_named
         self._follows_waits = follows_waits and ctx.state_format >= OVERTAKEN_FORMAT

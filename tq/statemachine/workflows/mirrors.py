@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from tq import limits
 from tq.errors import Conflict
 from tq.model.enums import FINAL_STATES, EventKind, State
-from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.apply_context import ApplyContext, ReadContext
 from tq.statemachine.tasks import debounce, tombstones
 from tq.statemachine.tasks.transitions import PARENT_ENDED, PARENT_RETRIED, notify_children
 from tq.statemachine.workflows import group
@@ -117,11 +117,11 @@ def find_original_id(txn: ReadTxn, id: bytes) -> bytes:
     return id if record is None else record.original or id
 
 
-def to_original(ctx: ApplyContext, record: Group) -> Group:
+def to_original(ctx: ReadContext, record: Group) -> Group:
     return group.must_load(ctx, record.original) if record.original else record
 
 
-def load_original(ctx: ApplyContext, id: bytes) -> Group | None:
+def load_original(ctx: ReadContext, id: bytes) -> Group | None:
     """Load the group on which an operation on ``id`` acts, or return None if there is no such group."""
     record = group.load(ctx, id)
     return None if record is None else to_original(ctx, record)

@@ -10,8 +10,8 @@ from tq import limits
 from tq.auth.permissions import NAMES, ROLE_CHOICES, Permission
 from tq.client.models import FailureGroup, History, WorkerInfo
 from tq.client.operations.api_keys import KEEP_DEFAULT, Change, KeyInfo
+from tq.diagnosis.findings import Problem
 from tq.model import admin_options
-from tq.observability.node_diagnostics import Problem
 from tq.web.api.operations import endpoint, get_created_status
 from tq.web.api.schemas import (
     Array,

@@ -11,9 +11,12 @@ from starlette.responses import Response
 from tq import limits
 from tq.client.models import History, QueueInfo, TaskInfo
 from tq.client.operations.api_keys import Change
+from tq.diagnosis.failures import count_rollbacks
+from tq.diagnosis.findings import Problem, rank_problems
+from tq.diagnosis.inspection import list_problems
+from tq.diagnosis.nodes import assess_health, format_headline, is_embedded_queue, list_newcomers
+from tq.diagnosis.queues import are_embedded, check_queue, group_by_queue
 from tq.model.status import ClusterStatus
-from tq.observability.diagnostics import check_queue, choose_remedies, group_by_queue, list_problems, rank_problem
-from tq.observability.node_diagnostics import Problem, format_headline, is_embedded_queue, list_newcomers
 from tq.web.api import crons, queues
 from tq.web.overview import LEADER_TIMEOUT_S, Overview, fetch_or_none, fetch_overview, gather
 from tq.web.ui import activity, queue_form
@@ -61,6 +64,7 @@ async def show_overview(page: PageRequest) -> Response:
         top_problems=top_problems,
         other_problems=other_problems,
         failures=overview.failures or (),
+        rollbacks=count_rollbacks(overview.queues, overview.failures),
         metrics=metrics,
         totals=totals,
         activity=activity.build_activity(query, history and _filter_marks(history, overview.status)),
@@ -94,6 +98,7 @@ async def show_queues(page: PageRequest) -> Response:
         total=len(matching),
         name=name,
         has_any=bool(all_queues),
+        rollbacks=await _fetch_rollbacks(page, matching),
         workers=workers,
         recent_rates=_get_recent_rates(history),
     )
@@ -112,7 +117,7 @@ async def show_queue(page: PageRequest) -> Response:
     )
     queue = existing or QueueInfo(name)
     own_workers = None if workers is None else group_by_queue(workers).get(name, [])
-    remedies = choose_remedies(workers or (), is_embedded_queue=page.site.renderer.is_embedded)
+    is_embedded = page.site.renderer.is_embedded or are_embedded(workers)
     return page.render(
         "queue.html",
         queue=queue,
@@ -121,7 +126,8 @@ async def show_queue(page: PageRequest) -> Response:
         defaults=_get_queue_defaults(status),
         limit_fields=queue_form.LIMIT_FIELDS,
         duration_fields=queue_form.DURATION_FIELDS,
-        problems=sorted(check_queue(queue, own_workers, remedies), key=rank_problem),
+        problems=rank_problems(check_queue(queue, own_workers, is_embedded=is_embedded)),
+        rollbacks=await _fetch_rollbacks(page, [queue]),
         run_times=() if history is None else history.run_times,
     )
 
@@ -170,6 +176,12 @@ async def show_cluster(page: PageRequest) -> Response:
         cluster_summary=_summarize_cluster(status, problems),
         source=page.site.record_cluster_info(status),
     )
+
+
+async def _fetch_rollbacks(page: PageRequest, queue_infos: Sequence[QueueInfo]) -> dict[str, int]:
+    has_dead = any(queue.dead for queue in queue_infos)
+    failures = await fetch_or_none(page.context.client.failures(timeout=LEADER_TIMEOUT_S)) if has_dead else None
+    return count_rollbacks(queue_infos, failures)
 
 
 async def _fetch_day_history(page: PageRequest, is_needed: bool) -> History | None:
@@ -241,9 +253,7 @@ def _summarize_cluster(status: ClusterStatus, problems: Sequence[Problem]) -> st
         if problem.code in OUTAGES:
             headline, _details = OUTAGES[problem.code]
             return f"Unavailable. {headline}"
-    has_urgent_problem = any(problem.urgency == "now" for problem in problems)
-    health = "Degraded" if has_urgent_problem else "Healthy"
-    leader = status["cluster"]["leader"]
+    health, leader = assess_health(status), status["cluster"]["leader"]
     if len(status["nodes"]) == 1:
         return f"{health}. {leader} is the only node."
     tolerated_failures = status["may_lose"]

@@ -11,7 +11,8 @@ from typing import Final, Literal
 import attrs
 
 from tq.client.models import History, QueueInfo
-from tq.observability.node_diagnostics import Problem, is_embedded_queue
+from tq.diagnosis.findings import Problem
+from tq.diagnosis.nodes import is_embedded_queue
 from tq.util.quantities import pluralize
 from tq.util.time_format import format_rough_duration
 from tq.web.overview import Overview

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-import attrs
-
 from tq.client.models import WorkerInfo
+from tq.diagnosis.findings import Suggestion
+from tq.diagnosis.tasks import suggest_fixes, suggest_for_cleanup
 from tq.model.explain_facts import ExplainFacts
-from tq.observability.task_advice import Suggestion, suggest_fixes, suggest_for_cleanup
 from tq.util.shell_quote import command
 from tq.web.ui.health_summary import capitalize_first
 
@@ -24,11 +23,11 @@ def suggest_actions(
 ) -> list[Suggestion]:
     """Return the advice for a task's page. ``workers`` is None if they cannot be listed."""
     fixes = suggest_fixes(facts, workers or (), is_embedded=is_embedded)
-    return [attrs.evolve(fix, text=capitalize_first(fix.text)) for fix in fixes]
+    return [fix._replace(text=capitalize_first(fix.text)) for fix in fixes]
 
 
 def suggest_cleanup_actions(facts: ExplainFacts) -> list[Suggestion]:
-    return [attrs.evolve(fix, text=capitalize_first(fix.text)) for fix in suggest_for_cleanup(facts)]
+    return [fix._replace(text=capitalize_first(fix.text)) for fix in suggest_for_cleanup(facts)]
 
 
 def suggest_first_submission(workers: Sequence[WorkerInfo] | None) -> str:

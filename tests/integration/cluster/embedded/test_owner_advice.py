@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from tests.integration.cluster.embedded.queues import WAIT_S, until
-from tests.unit.observability.sample_status import CLUSTER_TERMS
+from tests.unit.diagnosis.sample_status import CLUSTER_TERMS
 from tq import App, InvalidRequest
 from tq.cli.main import new_app
 from tq.contrib.web import WebUI

@@ -9,7 +9,7 @@ import pytest
 from tests.integration.cluster.processes import Sandbox
 from tests.support.certificates import Signer
 from tq import Client
-from tq.observability.node_diagnostics import find_node_problems
+from tq.diagnosis.nodes import find_node_problems
 
 
 @pytest.mark.parametrize(("days", "urgency"), [(1, "today"), (-1, "now")])

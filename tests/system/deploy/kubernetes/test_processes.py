@@ -19,7 +19,7 @@ from tests.system.deploy.kubernetes.installation import UPGRADE, WAIT_SECONDS_MA
 from tests.system.deploy.kubernetes.manifests import render
 from tests.system.deploy.kubernetes.sources import documented
 from tq import Client
-from tq.observability.node_diagnostics import find_corrupt_nodes
+from tq.diagnosis.nodes import find_corrupt_nodes
 
 pytestmark = pytest.mark.timeout(1_800)
 

@@ -3,9 +3,9 @@
 import pytest
 
 from tq import App, Fatal, Retry, group
-from tq.cli.commands.explain import suggest_next_steps
+from tq.diagnosis.failures import check_failure_group
+from tq.diagnosis.tasks import suggest_next_steps
 from tq.errors import InvalidState, TqError
-from tq.observability.diagnostics import _check_failure_group
 from tq.testing import memory_broker
 
 ONCE = Retry(max_attempts=1)
@@ -101,7 +101,7 @@ def test_retry_is_neither_suggested_nor_done_in_bulk(broker, body, task):
     id, child = fail(broker, task, body)
     assert "tq retry" not in advice(broker, child)
     assert id.replace("-", "") in broker.client.explain(child).why.replace("-", "")
-    assert "tq retry" not in _check_failure_group(failure_group(broker), None).command
+    assert "tq retry" not in check_failure_group(failure_group(broker), None).problem.command
     assert broker.client.dry_run("retry", state="dead", type="create").count == 0
     assert (retry_all(broker), accounts) == ((0, 1), [])
 
@@ -162,4 +162,4 @@ def test_bulk_retry_of_a_mixed_group_is_suggested_because_it_skips_the_compensat
     saga.submit("child")
     failures = failure_group(broker)
     assert (failures.dead, failures.compensated) == (2, 1)
-    assert "tq retry" in _check_failure_group(failures, None).command
+    assert "tq retry" in check_failure_group(failures, None).problem.command

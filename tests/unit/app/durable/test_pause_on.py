@@ -10,11 +10,11 @@ from typing import Any
 import anyio
 import pytest
 
+from tests.support.explanations import list_queue_problems
 from tq import App, Fatal, InvalidState, Retry, Snooze, Workflow, current, group, sleep, step
-from tq.cli.commands.explain import suggest_next_steps
 from tq.cli.output.render import to_json
+from tq.diagnosis.tasks import suggest_next_steps
 from tq.errors import ConfigError
-from tq.observability.diagnostics import check_queue
 from tq.testing import assert_replays, memory_broker
 
 HOUR = 3600
@@ -223,7 +223,7 @@ def test_unfit_result_of_a_returned_workflow_pauses() -> None:
 def test_operator_sees_the_error(case: str, name: str) -> None:
     with bad_deploy(case) as (shop, handle):
         client, explanation = shop.broker.client, handle.explain()
-        (problem,) = check_queue(client.queues()[0], None)
+        (problem,) = list_queue_problems(client.queues()[0], None)
         assert (problem.code, problem.urgency, problem.count) == ("error_pause", "now", 1)
         assert f"{name} raised NameError at test_pause_on.py:" in problem.text
         assert handle.status().divergence.detail.endswith(": amuont")
@@ -235,7 +235,7 @@ def test_operator_sees_the_error(case: str, name: str) -> None:
         shop.deploy(is_bad=False)
         client.resolve(handle.id, "retry")
         assert handle.result(timeout=5) == 1
-        assert check_queue(client.queues()[0], None) == []
+        assert list_queue_problems(client.queues()[0], None) == []
 
 
 def test_deploy_check_reports_the_error() -> None:

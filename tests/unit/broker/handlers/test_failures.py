@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.broker.cost import count_bytecodes
 from tests.unit.broker.rig import BrokerRig, id_of, task, task_id
-from tq.broker.handlers.failures import CACHE_MS
+from tq.broker.stats.failures import CACHE_MS
 from tq.model.enums import Feature, Outcome
 from tq.model.task_spec import Retry
 from tq.protocol import messages as m

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from tests.unit.cli.fake import FACTS, ID, NOW, FakeClient, run
-from tq.cli.commands.explain import suggest_next_steps
 from tq.client.models import Attempt, Explanation
+from tq.diagnosis.tasks import suggest_next_steps
 from tq.errors import NotLeader
 from tq.model.enums import STATE_NAMES as STATES
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.cli.fake import ID, FakeClient, run
 from tq import DivergenceInfo, DurablePage, Resolved, RunningStep, StepPage, TaskInfo
-from tq.cli.commands.explain import suggest_next_steps
+from tq.diagnosis.tasks import suggest_next_steps
 from tq.model.divergence import ACTIONS
 
 DIVERGENCE = DivergenceInfo(1, "charge", ("pay",), "blocked", message="the code called `pay` instead")

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.explanations import explain
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq.limits import HOUR_MS
 from tq.statemachine import commands as c
 from tq.statemachine.replay_only import SUSPECTS_FORMAT
 from tq.statemachine.settings import Settings
-from tq.statemachine.views.explain import explain
 
 RUN_MS = 30_000
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.support.explanations import explain
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq.errors import InvalidState, StaleFence
 from tq.model import cleanup_rows
@@ -11,7 +12,6 @@ from tq.statemachine import commands as c
 from tq.statemachine.salvage.repair import repair
 from tq.statemachine.salvage.rows import Losses
 from tq.statemachine.table_scan import scan
-from tq.statemachine.views.explain import explain
 from tq.store.tables import Table
 
 SAGA, CHILD, NEXT, UNDO = 1, 2, 3, 10

@@ -7,6 +7,7 @@ from uuid import UUID
 
 import pytest
 
+from tests.support.explanations import explain
 from tests.unit.statemachine.driver import Driver, id_of
 from tq import limits
 from tq.errors import Backpressure, Conflict, InvalidRequest, InvalidState, NotFound
@@ -106,7 +107,7 @@ def test_successor_alone_runs_inherited_undos() -> None:
         if how == "failed":
             ((_state, refused),) = d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))
             assert "taken over" in refused[1]
-            assert f"run again as task {id_of(2).hex()}" in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
+            assert f"run again as task {id_of(2).hex()}" in explain(d.txn, id_of(1), d.now_ms, None)[0]
         rejection = again(d, 3, 0)
         assert isinstance(rejection, InvalidState)
         assert f"task {id_of(2).hex()}" in rejection.message

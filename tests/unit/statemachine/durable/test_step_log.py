@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.explanations import explain
 from tests.unit.statemachine.driver import SESSION, START_MS, Driver, id_of
 from tq import limits
 from tq.errors import InvalidRequest
@@ -81,9 +82,9 @@ def test_explain_warns_near_step_limit() -> None:
     remember(d, fence, 0, *[b"a"] * 999)
     for first in range(999, 7_999, 1_000):
         remember(d, fence, first, *[b"a"] * 1_000)
-    assert "step history" not in queries.explain(d.txn, id_of(1), START_MS, None)[0]
+    assert "step history" not in explain(d.txn, id_of(1), START_MS, None)[0]
     remember(d, fence, 7_999, b"a")
-    why, _facts = queries.explain(d.txn, id_of(1), START_MS, None)
+    why, _facts = explain(d.txn, id_of(1), START_MS, None)
     assert all(part in why for part in ("step history", "8,000", "10,000"))
 
 
@@ -188,7 +189,7 @@ def test_task_with_inputs_and_steps_needs_both_features() -> None:
         assert not d.machine.has_ready(["default"], ["echo"], known)
     assert d.machine.queue_name(queue) == "default"
     d.execute(c.SessionClose(SESSION))
-    why, _facts = queries.explain(d.txn, id_of(1), d.now_ms, Workers(d.txn))
+    why, _facts = explain(d.txn, id_of(1), d.now_ms, Workers(d.txn))
     d.open_session(types=("echo", *Feature))
     assert all(part in why for part in ("results", "steps", "upgrade"))
     grant = granted(d)

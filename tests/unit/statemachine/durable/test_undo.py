@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.explanations import explain
 from tests.unit.statemachine.driver import SESSION, CountingTxn, Driver, id_of
 from tq import limits
 from tq.model.enums import Feature, Outcome
@@ -160,10 +161,10 @@ def test_cancelling_dead_task_starts_undo() -> None:
     d, fence = running(10, retry=ONCE)
     d.fail(id_of(1), fence)
     assert (d.state(1), existing(d, 10)) == ("dead", [])
-    assert "compensated in 1 d" in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
+    assert "compensated in 1 d" in explain(d.txn, id_of(1), d.now_ms, None)[0]
     d.execute(c.Cancel([id_of(1)], 0))
     assert (d.state(1), existing(d, 10)) == ("dead", [10])
-    assert queries.explain(d.txn, id_of(1), d.now_ms, None)[0].endswith("has started; last error: E: m")
+    assert explain(d.txn, id_of(1), d.now_ms, None)[0].endswith("has started; last error: E: m")
     d.execute(c.Cancel([id_of(1)], 0))
     assert run(d) == [10]
 
@@ -218,8 +219,8 @@ def test_full_queue_blocks_undos_in_order(monkeypatch: pytest.MonkeyPatch) -> No
     d.fail(id_of(1), fence, permanent=True)
     assert existing(d, 10, 11, 12) == [12]
     held_up = "queue 'default' is full (1 of 1"
-    assert held_up in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
-    assert "in its queue" in queries.explain(d.txn, id_of(1), d.now_ms, None, lambda _id: False)[0]
+    assert held_up in explain(d.txn, id_of(1), d.now_ms, None)[0]
+    assert "in its queue" in explain(d.txn, id_of(1), d.now_ms, None, lambda _id: False)[0]
     d.restart()
     ran = []
     for _ in range(3):
@@ -238,7 +239,7 @@ def test_rejected_undo_is_reported_and_skipped(monkeypatch: pytest.MonkeyPatch, 
     while queries.has_workflow_work(d.txn):
         d.execute(c.DependentsStep())
     assert queries.next_due_ms(d.txn, Timer.UNDO, d.settings) is None
-    why, facts = queries.explain(d.txn, id_of(1), d.now_ms, None)
+    why, facts = explain(d.txn, id_of(1), d.now_ms, None)
     assert "'echo' was rejected and will not run: this ID" in why
     assert [(id[-1], type_) for id, type_, _why in facts["refused_undos"]] == [(12, "echo"), (1, "echo")]
     assert run(d) == [13, 11, 10], "one after the other, also over a gap"
@@ -253,7 +254,7 @@ def test_full_name_table_blocks_undos(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "NAMES_MAX", 1)
     d.fail(id_of(1), fence, permanent=True)
     assert existing(d, 10, 11) == []
-    assert "capacity in queue 'default'" in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
+    assert "capacity in queue 'default'" in explain(d.txn, id_of(1), d.now_ms, None)[0]
     monkeypatch.undo()
     d.now_ms += 1_000
     d.advance(Timer.UNDO)

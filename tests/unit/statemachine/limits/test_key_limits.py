@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from tests.support.explanations import explain
 from tests.unit.statemachine.driver import Driver, id_of
 from tq import limits
 from tq.statemachine import commands as c
@@ -23,7 +24,7 @@ def driver_with_session(**settings: Any) -> Driver:
 
 
 def blocking_limit(d: Driver, n: int) -> Any:
-    return queries.explain(d.txn, id_of(n), d.now_ms, None)[1].get("limit")
+    return explain(d.txn, id_of(n), d.now_ms, None)[1].get("limit")
 
 
 def ready(d: Driver) -> int:

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.explanations import explain
 from tests.unit.statemachine.driver import SESSION, START_MS, Driver, id_of
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
@@ -28,7 +29,7 @@ def limit(d: Driver, **settings: Any) -> dict[tuple[int, int], int]:
 
 
 def blocking_limit(d: Driver, n: int) -> Any:
-    return queries.explain(d.txn, id_of(n), d.now_ms, None)[1].get("limit")
+    return explain(d.txn, id_of(n), d.now_ms, None)[1].get("limit")
 
 
 def test_waiters_are_woken_only_for_claimable_tasks() -> None:

@@ -10,6 +10,7 @@ from typing import Any
 import cbor2
 import pytest
 
+from tests.support.explanations import explain as explain_state
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, Unsupported
@@ -349,7 +350,7 @@ def test_retention_does_not_skip_within_current_millisecond() -> None:
 
 
 def explain(d: Driver, n: int) -> tuple[str, dict[str, Any]]:
-    return queries.explain(d.txn, id_of(n), d.now_ms, Workers(d.txn))
+    return explain_state(d.txn, id_of(n), d.now_ms, Workers(d.txn))
 
 
 def test_explain_reports_pause() -> None:

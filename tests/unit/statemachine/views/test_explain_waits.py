@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from tests.support.explanations import explain
 from tests.unit.statemachine.driver import Driver, id_of
 from tq import limits
 from tq.model.enums import Outcome
 from tq.statemachine import commands as c
-from tq.statemachine.views.explain import explain
 
 HOUR = limits.HOUR_MS
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.explanations import explain
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq.errors import NotFound
 from tq.model.enums import PART_HISTORY, PART_PAYLOAD, PART_RESULT, Outcome, State
@@ -110,7 +111,7 @@ def test_id_is_read_from_spec() -> None:
 )
 def test_explanations(n: int, fragment: str) -> None:
     d = driver_with_all_states()
-    sentence, facts = queries.explain(d.txn, id_of(n), d.now_ms, Workers(d.txn))
+    sentence, facts = explain(d.txn, id_of(n), d.now_ms, Workers(d.txn))
     assert fragment in sentence
     assert facts["id"] == id_of(n)
 
@@ -123,12 +124,12 @@ def test_explain_describes_failed_snoozed_and_cancelling_tasks() -> None:
     d.fail(*one)
     d.report(*two, Outcome.SNOOZE, 500)
     d.execute(c.Cancel([id_of(3)], 2_500))
-    text = [queries.explain(d.txn, id_of(n), d.now_ms, None)[0] for n in (1, 2, 3)]
+    text = [explain(d.txn, id_of(n), d.now_ms, None)[0] for n in (1, 2, 3)]
     assert "attempt 1 of 20 failed" in text[0]
     assert all(part in text[1] for part in ("snoozed", "due in 500 ms"))
     assert all(part in text[2] for part in ("grace period", "2.5 s"))
     d.execute(c.Cancel([id_of(2)], 10))
-    assert "before it started" not in queries.explain(d.txn, id_of(2), d.now_ms, None)[0]
+    assert "before it started" not in explain(d.txn, id_of(2), d.now_ms, None)[0]
 
 
 def test_explain_reports_progress_of_finished_tasks() -> None:
@@ -146,7 +147,7 @@ def test_explain_reports_progress_of_finished_tasks() -> None:
     d.now_ms += 60
     d.advance(Timer.DEADLINE)
     d.advance(Timer.GRACE)
-    assert {n: queries.explain(d.txn, id_of(n), d.now_ms, None)[0] for n in (1, 2, 3, 4, 5, 6)} == {
+    assert {n: explain(d.txn, id_of(n), d.now_ms, None)[0] for n in (1, 2, 3, 4, 5, 6)} == {
         1: "dead: its deadline passed before it started",
         2: "dead: its deadline passed while attempt 1 of 20 was running on worker",
         3: "dead: its deadline passed after 1 of 20 attempts; last error: E: m",
@@ -157,7 +158,7 @@ def test_explain_reports_progress_of_finished_tasks() -> None:
     assert d.execute(c.Retry(d.new_operation_id(), [id_of(6)]))
     d.now_ms += 1
     d.execute(c.Cancel([id_of(6)], 10))
-    assert queries.explain(d.txn, id_of(6), d.now_ms, None)[0] == "cancelled before it started"
+    assert explain(d.txn, id_of(6), d.now_ms, None)[0] == "cancelled before it started"
 
 
 @pytest.mark.parametrize(
@@ -181,19 +182,19 @@ def test_durations_are_readable(ms: int, text: str) -> None:
     d = Driver()
     d.submit(1, delay_ms=ms or 1)
     d.now_ms += 0 if ms else 1
-    sentence = queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
+    sentence = explain(d.txn, id_of(1), d.now_ms, None)[0]
     assert sentence.endswith(f"; due in {text}" if ms else "; due now")
 
 
 def test_queue_position_counts_all_tasks_ahead() -> None:
     d = Driver()
     d.submit(*range(4))
-    assert [queries.explain(d.txn, id_of(n), d.now_ms, None)[1]["ahead"] for n in range(4)] == [0, 1, 2, 3]
+    assert [explain(d.txn, id_of(n), d.now_ms, None)[1]["ahead"] for n in range(4)] == [0, 1, 2, 3]
 
 
 def test_explain_rejects_unknown_task() -> None:
     with pytest.raises(NotFound):
-        queries.explain(Driver().txn, id_of(1), 0, None)
+        explain(Driver().txn, id_of(1), 0, None)
 
 
 # ---- numbers ----------------------------------------------------------------------------------------
@@ -299,7 +300,7 @@ def test_workers_are_read_only_for_pending_tasks() -> None:
     d = driver_with_all_states()
     txn: Any = CountingTxn(d.txn)
     ended = Workers(txn)
-    assert queries.explain(d.txn, id_of(4), d.now_ms, ended)[0].startswith("completed")
+    assert explain(d.txn, id_of(4), d.now_ms, ended)[0].startswith("completed")
     assert txn.reads == 0
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.explanations import explain
 from tests.unit.statemachine.driver import SESSION, START_MS, Driver, id_of
 from tq.model.enums import Feature, Outcome, ReportOutcome, State
 from tq.model.positions import GRANT_INPUTS
@@ -33,7 +34,7 @@ def set_up_delegation(d: Driver) -> None:
 def test_delegator_resumes_with_only_delegate_result() -> None:
     d = Driver()
     set_up_delegation(d)
-    sentence, facts = queries.explain(d.txn, id_of(1), d.now_ms, None)
+    sentence, facts = explain(d.txn, id_of(1), d.now_ms, None)
     assert facts["waits_for"] == [[id_of(2), "done", "pending"]]
     assert f"{id_of(2).hex()} to finish" in sentence
     ((id, fence),) = d.claim()

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.explanations import explain
 from tests.unit.statemachine.driver import Driver, id_of
 from tq import limits
 from tq.model.enums import SubmitOutcome
@@ -39,7 +40,7 @@ def test_children_are_notified_in_ordered_slices() -> None:
         d.execute(Submit([child(number, 1) for number in range(start, start + 500)]))
     d.execute(Cancel([id_of(1)], 0))
     assert d.machine.task_counts["skipped"] == limits.DEPENDENTS_SLICE
-    explanation, facts = queries.explain(d.txn, id_of(1_102), d.now_ms, None)
+    explanation, facts = explain(d.txn, id_of(1_102), d.now_ms, None)
     assert (facts["state"], facts["waits_for"], facts["ahead"]) == ("waiting", [], 100)
     assert "100 ahead" in explanation
 
@@ -119,7 +120,7 @@ def test_explain_describes_dependencies() -> None:
     one, two = id_of(1).hex(), id_of(2).hex()
 
     def explanation(number: int) -> str:
-        return queries.explain(d.txn, id_of(number), d.now_ms, None)[0]
+        return explain(d.txn, id_of(number), d.now_ms, None)[0]
 
     assert f"{one} to succeed" in explanation(2)
     assert explanation(3) == f"{explanation(2)}, and for 1 more"

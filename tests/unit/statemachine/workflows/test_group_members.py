@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.support.explanations import explain
 from tests.unit.statemachine.driver import Driver, id_of
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
@@ -50,6 +51,6 @@ def test_failed_member_is_reported_instead_of_skipped_one() -> None:
     submit_group(d, *specs, steps=(2,))
     d.execute(c.Cancel([id_of(9)], 0))
     d.fail(*d.claim()[0], permanent=True)
-    sentence, facts = queries.explain(d.txn, GROUP, d.now_ms, None)
+    sentence, facts = explain(d.txn, GROUP, d.now_ms, None)
     assert id_of(2).hex() in sentence
     assert facts["failed_members"] == [[id_of(2), "dead"], [id_of(9), "cancelled"]]

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.explanations import explain
 from tests.unit.statemachine.driver import SESSION, CountingTxn, Driver, id_of
 from tq import limits
 from tq.errors import from_wire
@@ -291,7 +292,7 @@ def test_explaining_failed_group_scans_members_once() -> None:
     d.open_session(consumer_session, types=("taker", Feature.INPUTS))
     grants = d.execute(c.Claim(consumer_session, d.index, [], 1))
     for read in (
-        lambda txn: queries.explain(txn, second, d.now_ms, None)[1]["failed_members"],
+        lambda txn: explain(txn, second, d.now_ms, None)[1]["failed_members"],
         lambda txn: [[row[1], row[2]] for row in queries.attach_inputs(txn, grants)[0][GRANT_INPUTS][1]],
     ):
         txn = CountingTxn(d.txn)

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.explanations import explain
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq import limits
 from tq.model.enums import Feature, State
@@ -70,12 +71,12 @@ def test_inputs_require_worker_support() -> None:
     d.execute(c.Submit([encode(Spec(id_of(2), "echo", b"", depends_on=((id, ON_SUCCESS),), inputs=((id, ""),)))]))
     d.submit(3)
     assert [id for id, _fence in d.claim(9)] == [id_of(3)]
-    sentence, facts = queries.explain(d.txn, id_of(2), d.now_ms, Workers(d.txn))
+    sentence, facts = explain(d.txn, id_of(2), d.now_ms, Workers(d.txn))
     assert "upgrade" in sentence
     assert facts["has_worker"] is False
     d.open_session(b"n" * 16, types=("echo", Feature.INPUTS))
     d.submit(4, 5)
-    _sentence, facts = queries.explain(d.txn, id_of(5), d.now_ms, Workers(d.txn))
+    _sentence, facts = explain(d.txn, id_of(5), d.now_ms, Workers(d.txn))
     assert (facts["has_worker"], facts["ahead"]) == (True, 2)
     assert [id for id, _fence in d.claim(9, session=b"n" * 16)] == [id_of(2), id_of(4), id_of(5)]
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from tests.unit.observability.sample_clusters import DOWN, GIB, THREE, cluster, copy
+from tests.unit.diagnosis.sample_clusters import DOWN, GIB, THREE, cluster, copy
+from tq.diagnosis.inspection import list_problems
+from tq.diagnosis.nodes import list_newcomers
 from tq.model.enums import NODE_KEYS
-from tq.observability.diagnostics import list_problems
-from tq.observability.node_diagnostics import list_newcomers
 from tq.system import RealClock
 from tq.web.ui.render import Renderer
 

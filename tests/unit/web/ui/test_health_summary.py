@@ -8,9 +8,9 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.unit.observability.sample_status import CHARGES, DEAD, HEALTHY_STATUS, MAIL, NODE, TYPO, WORKER
+from tests.unit.diagnosis.sample_status import CHARGES, DEAD, HEALTHY_STATUS, MAIL, NODE, TYPO, WORKER
 from tq.client.models import History, Mark, QueuePause, QueueSettings
-from tq.observability.node_diagnostics import Problem
+from tq.diagnosis.findings import Problem
 from tq.web.overview import Overview
 from tq.web.ui.health_summary import (
     Totals,

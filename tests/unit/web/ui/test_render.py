@@ -8,8 +8,8 @@ import pytest
 
 from tq.client.models import TaskInfo
 from tq.client.operations.api_keys import Change
+from tq.diagnosis.findings import Problem
 from tq.model.enums import Reason
-from tq.observability.node_diagnostics import Problem
 from tq.system import RealClock
 from tq.web.ui.render import (
     REASONS,

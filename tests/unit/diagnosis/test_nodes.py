@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.unit.observability.sample_clusters import DOWN, GIB, THREE, cluster, copy
-from tq.observability.node_diagnostics import describe_membership, find_node_problems, format_headline
+from tests.unit.diagnosis.sample_clusters import DOWN, GIB, THREE, cluster, copy
+from tq.diagnosis.nodes import describe_membership, find_node_problems, format_headline
 
 EMPTY_REASON = "n3 has another data directory [...]. If that is lost, run tq cluster add n3; or stop the node"
 

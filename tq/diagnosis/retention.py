@@ -12,19 +12,28 @@ A false warning would make ``tq doctor`` fail on a healthy cluster, so every est
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean, median_low
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import attrs
 
 from tq import limits
+from tq.client import sync_client
+from tq.client.models import History, QueueInfo
+from tq.client.operations.outbox import memory_window_ms
+from tq.client.sync_client import Client
+from tq.diagnosis import rules, sizing
+from tq.diagnosis.findings import Finding
+from tq.diagnosis.sizing import Retention, StoreSize, Traffic
+from tq.errors import PermissionDenied
 from tq.model.status import ClusterStatus, NodeStats
-from tq.observability import sizing
-from tq.observability.sizing import Retention, StoreSize, Traffic
 from tq.util.quantities import format_bytes
 from tq.util.time_format import format_duration
 
+HANDSHAKE_TIMEOUT_S: Final = 5.0
+QUEUES_MAX: Final = 32
+"""The number of queues whose history is fetched. A broker records no more than this."""
 OBSERVATION_MIN_S: Final = 3_600
 PERIODS: Final = 6
 TARGET_SHARE: Final = 0.8
@@ -32,6 +41,45 @@ TARGET_SHARE: Final = 0.8
 TASK_TABLES: Final = ("tasks", "specs", "ended", "results", "history")
 FIXED_STORE_BYTES: Final = 1 << 20
 """An allowance for the store's pages that exist regardless of the number of tasks."""
+
+
+def check_retention(client: Client, status: ClusterStatus) -> Iterator[Finding]:
+    """Yield a finding if retention will outgrow a disk, unless there is too little data."""
+    if not status["cluster"].get("leader"):
+        return
+    try:
+        total = _read_traffic(client.history(day=True))
+    except PermissionDenied:
+        return
+    if not total.tasks_per_s:
+        return
+    stats = client.stats()
+    if "store" not in stats:  # The API key is restricted to some queues.
+        return
+    queues = [
+        queue for queue in client.queues() if (queue.settings.finished_keep, queue.settings.dead_keep) != (None, None)
+    ]
+    queues.sort(key=lambda queue: queue.completed + queue.dead, reverse=True)
+    own = [_read_traffic(client.history(day=True, queue=queue.name), queue) for queue in queues[:QUEUES_MAX]]
+    others = Traffic(
+        max(0.0, total.tasks_per_s - sum(flow.tasks_per_s for flow in own)),
+        max(0.0, total.dead_per_s - sum(flow.dead_per_s for flow in own)),
+    )
+    # Every release announces this setting in its handshake, but only newer ones have it in their status.
+    tombstone_keep_ms = sync_client.client_method(memory_window_ms)(client, HANDSHAKE_TIMEOUT_S)
+    node_stats = cast(NodeStats, stats)
+    retention = _read_retention(status, tombstone_keep_ms)
+    yield from _check_disks(status, node_stats, [others, *own], retention)
+
+
+def _read_traffic(history: History, queue: QueueInfo | None = None) -> Traffic:
+    """Return the sustained rates in a history, with the retention settings of ``queue`` if it is given."""
+    keep_s = (None, None) if queue is None else (queue.settings.finished_keep, queue.settings.dead_keep)
+    return Traffic(
+        find_sustained_rate(history.submitted, history.step),
+        find_sustained_rate(history.died, history.step),
+        *(None if seconds is None else round(seconds * 1000) for seconds in keep_s),
+    )
 
 
 def find_sustained_rate(counts: Sequence[int | None], step_s: float) -> float:
@@ -48,7 +96,7 @@ def find_sustained_rate(counts: Sequence[int | None], step_s: float) -> float:
     return min(median_low(means), means[-1]) / step_s
 
 
-def read_retention(status: ClusterStatus, tombstone_keep_ms: int) -> Retention:
+def _read_retention(status: ClusterStatus, tombstone_keep_ms: int) -> Retention:
     """Return the cluster's retention settings."""
     reported = {
         name: value for name, value in status.get("retention", {}).items() if name in attrs.fields_dict(Retention)
@@ -56,8 +104,10 @@ def read_retention(status: ClusterStatus, tombstone_keep_ms: int) -> Retention:
     return Retention(**{**reported, "tombstone_keep_ms": tombstone_keep_ms})
 
 
-def check_disks(status: ClusterStatus, stats: NodeStats, traffic: list[Traffic], retention: Retention) -> str | None:
-    """Return a warning if the store will outgrow the smallest disk, and otherwise None.
+def _check_disks(
+    status: ClusterStatus, stats: NodeStats, traffic: list[Traffic], retention: Retention
+) -> Iterator[Finding]:
+    """Yield a finding if the store will outgrow the smallest disk.
 
     All nodes store the same data, so the file sizes in one node's ``stats`` stand for those of every node.
     """
@@ -67,7 +117,7 @@ def check_disks(status: ClusterStatus, stats: NodeStats, traffic: list[Traffic],
         if node.get("disk_free_bytes") is not None
     }
     if not headroom:
-        return None
+        return
     node_id, store = min(headroom, key=headroom.__getitem__), stats["store"]
     # A node shortens its log when space is scarce, so the log's space is available to the store too.
     available = max(0, headroom[node_id] + store["file_bytes"] + stats["raft"]["journal_bytes"])
@@ -76,7 +126,7 @@ def check_disks(status: ClusterStatus, stats: NodeStats, traffic: list[Traffic],
     other = _estimate_other_bytes(stats, size, task_bytes, tombstone_bytes)
     total = size.total + other
     if total <= max(available, store["used_bytes"]):
-        return None
+        return
     parts = {
         "finished tasks": size.finished,
         "dead tasks": size.dead,
@@ -86,12 +136,15 @@ def check_disks(status: ClusterStatus, stats: NodeStats, traffic: list[Traffic],
         "unfinished tasks and other data": other,
     }
     rate = sum(flow.tasks_per_s for flow in traffic)
-    return (
-        f"Retention will outgrow the disk of {node_id}. At {rate:,.{0 if rate >= 100 else 2}f} tasks per second and "
-        f"{format_bytes(task_bytes)} per stored task, the store will grow from {format_bytes(store['used_bytes'])} to "
-        f"about {format_bytes(total)} "
-        f"({', '.join(f'{name}: {format_bytes(part)}' for name, part in parts.items() if part)}), but the disk has "
-        f"room for {format_bytes(available)}. {_advise(size, retention, task_bytes, max(0, available - other))}"
+    yield rules.RETENTION.find(
+        node=node_id,
+        rate=f"{rate:,.{0 if rate >= 100 else 2}f}",
+        task_size=format_bytes(task_bytes),
+        used=format_bytes(store["used_bytes"]),
+        total=format_bytes(total),
+        parts=[f"{name}: {format_bytes(part)}" for name, part in parts.items() if part],
+        available=format_bytes(available),
+        changes=_list_changes(size, retention, task_bytes, max(0, available - other)),
     )
 
 
@@ -127,7 +180,7 @@ def _find_key_share(rows: Mapping[str, int], tombstones: float) -> float:
     return min(1.0, rows["keys"] / max(1, rows["tasks"] + tombstones))
 
 
-def _advise(size: StoreSize, retention: Retention, task_bytes: float, available: float) -> str:
+def _list_changes(size: StoreSize, retention: Retention, task_bytes: float, available: float) -> list[str]:
     """Return the setting changes that make the store fit, by shrinking its largest parts to a common size."""
     limit = _find_part_limit(attrs.astuple(size), TARGET_SHARE * available)
     changes = []
@@ -144,7 +197,7 @@ def _advise(size: StoreSize, retention: Retention, task_bytes: float, available:
             f"the queues' own retention to {int(100 * limit / size.queue_retention)}% of its current length with "
             "`tq queues set QUEUE --keep-finished DURATION --keep-dead DURATION`"
         )
-    return f"Enlarge the disk, or lower {' and '.join(changes)}" if available else "Enlarge the disk"
+    return changes if available else []
 
 
 def _find_part_limit(parts: Sequence[float], budget: float) -> float:

@@ -5,11 +5,13 @@ from types import SimpleNamespace
 import attrs
 import pytest
 
-from tests.unit.observability.sample_status import CHARGES, CLUSTER_TERMS, DEAD, HEALTHY_STATUS, MAIL, NODE, WORKER
+from tests.support.explanations import list_queue_problems
+from tests.unit.diagnosis.sample_status import CHARGES, CLUSTER_TERMS, DEAD, HEALTHY_STATUS, MAIL, NODE, WORKER
 from tq.client.models import QueuePause, QueueSettings
-from tq.observability.diagnostics import CODES, check_queue, list_problems
-from tq.observability.inspection import Inspection
-from tq.observability.node_diagnostics import format_fix, format_headline
+from tq.diagnosis.findings import format_fix
+from tq.diagnosis.inspection import Inspection, list_problems
+from tq.diagnosis.nodes import format_headline
+from tq.diagnosis.rules import CODES
 from tq.testing import memory_broker
 
 NEED_SEVERAL_NODES = {
@@ -111,5 +113,5 @@ def test_broker_counts_the_tasks_of_unserved_types(submissions, count, is_exact)
     with memory_broker() as broker:
         for type_, options in [("send", {})] * 5 + submissions:
             broker.client.submit(type_, b"", queue="mail", **options)
-        (problem,) = check_queue(broker.client.queues()[0], [WORKER])
+        (problem,) = list_queue_problems(broker.client.queues()[0], [WORKER])
     assert (problem.count, "at least" not in problem.text) == (count, is_exact)

@@ -8,9 +8,9 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.unit.observability.sample_status import CHARGES, DEAD, HEALTHY_STATUS, MAIL, NODE, TYPO, WORKER
+from tests.unit.diagnosis.sample_status import CHARGES, DEAD, HEALTHY_STATUS, MAIL, NODE, TYPO, WORKER
 from tq.client.models import History, QueuePause, QueueSettings
-from tq.observability.diagnostics import list_problems
+from tq.diagnosis.inspection import list_problems
 
 
 def codes(status: Any = HEALTHY_STATUS, queues: Any = (), workers: Any = (WORKER,), failures: Any = ()) -> list[str]:

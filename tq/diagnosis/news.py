@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from tq.observability.diagnostics import Failures
-from tq.observability.inspection import UNCHECKED, Inspection
-from tq.observability.node_diagnostics import Problem
-from tq.util.quantities import pluralize
+from tq.client.models import FailureGroup
+from tq.diagnosis import rules
+from tq.diagnosis.findings import Problem
+from tq.diagnosis.inspection import Inspection
 
 REMINDER_S: Final = 3600.0
-TRANSIENT_CODES: Final = ("no_worker", "no_leader", UNCHECKED)
+TRANSIENT_CODES: Final = ("no_worker", "no_leader", "unchecked")
 """An ordinary restart causes these, so two consecutive inspections must find them."""
 
 
@@ -27,7 +27,7 @@ class ProblemNews:
 
     def __init__(self) -> None:
         self._known: dict[tuple[str, str], _Known] = {}
-        self._deaths: dict[tuple[str, ...], Failures] | None = None
+        self._deaths: dict[tuple[str, ...], FailureGroup] | None = None
 
     def update(self, inspection: Inspection, *, now_s: float, watched_since: float) -> list[Problem]:
         """Return the problems to log.
@@ -61,7 +61,7 @@ class ProblemNews:
             else:
                 self._known[key] = _Known(len(alike), reported_s)
 
-    def _update_deaths(self, deaths: list[tuple[Failures, Problem]], watched_since: float) -> list[Problem]:
+    def _update_deaths(self, deaths: list[tuple[FailureGroup, Problem]], watched_since: float) -> list[Problem]:
         previous, self._deaths = self._deaths, {_identify(group): group for group, _problem in deaths}
         unhandled = [
             (group, problem) for group, problem in deaths if group.dead > group.handled or group.has_only_rollbacks
@@ -73,11 +73,11 @@ class ProblemNews:
         return new + (old if len(old) <= 1 else [_summarize(old)])
 
 
-def _identify(group: Failures) -> tuple[str, ...]:
+def _identify(group: FailureGroup) -> tuple[str, ...]:
     return group.queue, group.type, group.error, group.place
 
 
-def _has_new_death(before: Failures | None, group: Failures) -> bool:
+def _has_new_death(before: FailureGroup | None, group: FailureGroup) -> bool:
     if (
         before is None
         or group.has_only_rollbacks > before.has_only_rollbacks
@@ -91,5 +91,4 @@ def _has_new_death(before: Failures | None, group: Failures) -> bool:
 
 def _summarize(deaths: list[Problem]) -> Problem:
     count = sum(problem.count for problem in deaths)
-    text = f"The queue still has {pluralize(count, 'dead task')} from earlier, with {len(deaths):,} different errors"
-    return Problem("dead", "today", text, action="list the errors", command="tq failures", count=count)
+    return rules.EARLIER_DEATHS.find(count=count, errors=len(deaths)).problem

@@ -6,11 +6,12 @@ from collections import defaultdict
 import pytest
 
 from tests.unit.cli.fake import FakeClient
-from tq.cli.retention_check import check_retention
 from tq.client import sync_client
 from tq.client.models import History, QueueInfo, QueueSettings
+from tq.diagnosis.findings import format_fix
+from tq.diagnosis.retention import check_retention
+from tq.diagnosis.sizing import IDEMPOTENCY_KEY_BYTES, TOMBSTONE_BYTES
 from tq.errors import PermissionDenied
-from tq.observability.sizing import IDEMPOTENCY_KEY_BYTES, TOMBSTONE_BYTES
 
 GIB = 2**30
 DAY_MS = 86_400_000
@@ -62,7 +63,8 @@ def check(monkeypatch):
         ]
         queues = [QueueInfo("default"), *([QueueInfo("own", settings=own_queue)] if own_queue else [])]
         client = FakeClient(**{"history": history(rates, dead_share), "stats": stats, "queues": queues, **responses})
-        return check_retention(client, {"cluster": {"leader": "n1"}, "nodes": nodes, "retention": retention})
+        findings = check_retention(client, {"cluster": {"leader": "n1"}, "nodes": nodes, "retention": retention})
+        return next((f"{each.problem}{format_fix(each.problem)}" for each in findings), None)
 
     return run
 

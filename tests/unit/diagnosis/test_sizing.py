@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tq.observability import sizing
-from tq.observability.sizing import Retention, StoreSize, Traffic, estimate_store_size
+from tq.diagnosis import sizing
+from tq.diagnosis.sizing import Retention, StoreSize, Traffic, estimate_store_size
 
 GUIDE = Path(__file__).parents[3] / "docs" / "operations" / "sizing.md"
 

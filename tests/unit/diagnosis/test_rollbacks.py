@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Iterator
 from contextlib import nullcontext
 from typing import Any
@@ -10,6 +12,9 @@ import pytest
 
 from tests.unit.cli.fake import run
 from tq import App, Fatal, Retry, step
+from tq.broker.stats import failures
+from tq.broker.stats.prometheus import render_metrics
+from tq.observability.metrics import Encoder
 from tq.testing import memory_broker
 
 pytestmark = pytest.mark.roles(app="operator", reason="reads the diagnostics")
@@ -61,6 +66,17 @@ class Shop:
     def count(self, event: str) -> int:
         return sum([count for _queue, name, count in self.broker.client.stats()["events"] if name == event])
 
+    def scrape(self) -> float:
+        """Return ``tq_problems{code="dead"}``."""
+        node = self.broker._runtime.broker(self.broker._runtime.leader())
+        body: list[bytes] = []
+
+        def render() -> Iterator[None]:
+            body.append((yield from render_metrics(Encoder(), node.statistics, node.status, node.leadership)))
+
+        list(render())
+        return float(re.findall(rb'tq_problems{code="dead"} (.*)', body[0])[0])
+
     def doctor(self) -> tuple[int, bool]:
         """Return the exit code, and whether the output mentions a failure."""
         result = run(nullcontext(self.broker.client), "doctor")
@@ -91,6 +107,27 @@ def test_other_failures_remain_problems(shop: Shop, case: str) -> None:
     assert not any(group.rolled_back or group.handled for group in shop.broker.client.failures())
     assert shop.count("dead") == 1
     assert shop.doctor()[1]
+
+
+@pytest.mark.parametrize(
+    ("cases", "dead", "rolled_back", "problems"),
+    [(["declined"] * 2, 0, 2, 0), (["declined", "exhausted", "given up"], 2, 1, 2), (["exhausted"] * 2, 2, 0, 1)],
+)
+def test_queues_and_the_metric_agree_with_doctor(
+    shop: Shop, cases: list[str], dead: int, rolled_back: int, problems: int
+) -> None:
+    shop.order("paid", *cases)
+    (row,) = json.loads(run(nullcontext(shop.broker.client), "queues", "--output", "json").stdout)
+    findings = json.loads(run(nullcontext(shop.broker.client), "doctor", "--output", "json").stdout)["findings"]
+    assert (row["dead"], row["rolled_back"]) == (dead, rolled_back)
+    assert shop.scrape() == sum(finding["about"] == "dead" for finding in findings) == problems
+
+
+def test_long_search_is_spread_over_several_scrapes(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(failures, "PAGES_PER_SCRAPE", 2)
+    monkeypatch.setattr("tq.statemachine.views.failures.TASKS_PER_YIELD", 1)
+    shop.order("paid", *["declined"] * 5)
+    assert [shop.scrape() for _ in range(4)] == [1, 1, 0, 0]  # At first, the queue's dead tasks are one problem.
 
 
 def test_type_with_only_rollbacks_is_a_problem_until_one_task_completes(shop: Shop) -> None:

@@ -1,0 +1,124 @@
+"""The checks that take further requests or long scans, so that only ``tq doctor`` runs them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Final
+
+from tq import limits
+from tq.client.ids import to_text
+from tq.diagnosis import rules
+from tq.diagnosis.findings import Finding, Rule, Severity
+from tq.diagnosis.nodes import find_rejection, is_embedded_queue, list_newcomers
+from tq.diagnosis.retention import check_retention
+from tq.errors import Conflict, PermissionDenied, TqError
+from tq.model.declaration_notes import DeclarationNote
+from tq.model.status import ClusterStatus
+
+if TYPE_CHECKING:
+    from tq.client.sync_client import Client
+
+UNSERVED_TYPES_MAX: Final = 20  # Each takes two requests.
+CRASHES_MIN: Final = 2  # Any lost machine causes one crash.
+LIST_TIMEOUT_S: Final = 3.0
+
+
+def check_on_request(client: Client, status: ClusterStatus, known: Iterable[Finding]) -> Iterator[Finding]:
+    """Yield the findings that an ``Inspection`` lacks. ``known`` are that inspection's findings."""
+    if any(finding.problem.code == "no_worker" for finding in known):
+        yield from _guard(_check_declared_queues(client, status), rules.QUEUES_UNCHECKED)
+    yield from _guard(_check_crashes(client), rules.CRASHES_UNCHECKED)
+    yield from _guard(check_retention(client, status), rules.RETENTION_UNCHECKED)
+    yield from _guard(_check_schedules(client), None)
+    yield from _guard(_check_limits(client), rules.LIMITS_UNCHECKED)
+    yield from _guard(_check_notes(client), rules.NOTES_UNCHECKED)
+
+
+def check_membership(status: ClusterStatus, node_id: str) -> Iterator[Finding]:
+    """Yield a finding unless the node on this machine is a member, or is waiting to be added."""
+    if node_id not in [node["id"] for node in (*status["nodes"], *list_newcomers(status))]:
+        reason = find_rejection(status, node_id)
+        yield rules.REJECTED_BY_MEMBERS.find(node_id, reason=reason) if reason else rules.NOT_A_MEMBER.find(node_id)
+
+
+def check_note(note: DeclarationNote) -> Finding | None:
+    """Return the finding for one of a broker's notes, or None if only a newer version of tq supports its kind."""
+    rule = rules.NOTES.get(f"table.{note['name']}" if note["kind"] == "table" else note["kind"])
+    if rule is None:
+        return None
+    *others, newest = note.get("values") or [""]
+    return rule.find(
+        name=note["name"],
+        queues=note.get("queues"),
+        schedule=note.get("schedule"),
+        used=note.get("used"),
+        maximum=note.get("maximum"),
+        ids=list(map(to_text, note.get("ids", ()))),
+        age=note.get("age_ms", 0) / 1000,
+        newest=newest,
+        others=others,
+    )
+
+
+def _guard(findings: Iterator[Finding], unchecked: Rule | None) -> Iterator[Finding]:
+    """Report a failed request with the rule ``unchecked``, unless the API key merely lacks the permission."""
+    try:
+        yield from findings
+    except TqError as error:
+        if unchecked is not None and not isinstance(error, PermissionDenied):
+            yield unchecked.find(reason=error.message)
+
+
+def _check_declared_queues(client: Client, status: ClusterStatus) -> Iterator[Finding]:
+    """Yield each task type that has no worker in one queue, while its code declares another."""
+    workers = client.workers()
+    unserved = [
+        (queue.name, type_)
+        for queue in client.queues()
+        for type_ in queue.ready_types
+        if not any(queue.name in worker.queues and type_ in worker.types for worker in workers)
+    ]
+    for queue, type_ in unserved[:UNSERVED_TYPES_MAX]:
+        for task in client.list(queue=queue, type=type_, state="pending", limit=1).tasks:
+            if declared := client.explain(task.id).facts.get("declared_queue"):
+                yield rules.OTHER_DECLARED_QUEUE.find(
+                    type=type_, queue=queue, declared=declared, is_embedded=is_embedded_queue(status)
+                )
+
+
+def _check_crashes(client: Client) -> Iterator[Finding]:
+    """Yield each task type that keeps crashing workers. Only the oldest page of each state is searched."""
+    counts: Counter[tuple[str, str]] = Counter()
+    for state in ("running", "pending", "scheduled"):
+        page = client.list(state=state, oldest_first=True, limit=limits.LIST_TASKS_MAX, timeout=LIST_TIMEOUT_S)
+        counts.update((task.queue, task.type) for task in page.tasks if task.crashes >= CRASHES_MIN)
+    for (queue, type_), count in counts.most_common():
+        yield rules.CRASHING_TYPE.find(count=count, queue=queue, type=type_)
+
+
+def _check_schedules(client: Client) -> Iterator[Finding]:
+    """Yield each schedule that is retired, whose run was rejected, or whose stored expression has a mistake."""
+    for schedule in client.crons():
+        if schedule.retired_at is not None:
+            yield rules.RETIRED_SCHEDULE.find(name=schedule.name)
+            continue
+        if (error := schedule.last_error) is not None:
+            is_conflict = error == Conflict.code
+            severity = Severity.FAULT if is_conflict else None
+            yield rules.REJECTED_RUN.find(name=schedule.name, error=error, is_conflict=is_conflict, severity=severity)
+        if schedule.fault is not None:
+            yield rules.FAULTY_SCHEDULE.find(name=schedule.name, expression=schedule.expression, fault=schedule.fault)
+
+
+def _check_limits(client: Client) -> Iterator[Finding]:
+    """Yield each limit that tasks use although it is not enforced, or that may be left over from a deploy."""
+    for limit in client.limits():
+        if limit.kind is None:
+            yield rules.UNENFORCED_LIMIT.find(name=limit.name)
+        elif limit.source == "code" and limit.waiting and not limit.workers:
+            yield rules.LEFTOVER_LIMIT.find(name=limit.name)
+
+
+def _check_notes(client: Client) -> Iterator[Finding]:
+    yield from filter(None, map(check_note, client._declarations().notes))
