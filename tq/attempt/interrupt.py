@@ -4,7 +4,7 @@ The exception can arrive at any instruction, and can leave any lock, queue or co
 repair the application's objects. Instead, it limits the damage in three steps:
 
 1. A thread in standard library code that is known to be fragile gets a moment to leave it first. So does a thread in
-   a database commit, whose hooks may submit tasks. If that takes too long, the loss is logged (``commit_hooks.py``).
+   a database commit, whose hooks may submit tasks. If that takes too long, the loss is logged.
 2. The interrupted thread releases the locks that the worker itself needs (``release_leaked_locks``).
 3. A child process is replaced. The worker restarts if later tasks are blocked (``lifecycle/restart_policy.py``).
 
@@ -17,16 +17,17 @@ Callers must follow three rules:
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from typing import Final
 
-from tq.attempt.commit_hooks import report_interrupted_commit, take_unsent
-from tq.runtime.commits import is_committing
 from tq.runtime.frames import frames_from, thread_frame
 from tq.runtime.standard_locks import standard_locks
 from tq.runtime.thread_interrupt import INJECTION, cancel_exception, is_in_critical_section, raise_in_thread
 from tq.system import RealClock
 from tq.util.host_process import has_embedded_worker
 from tq.util.interrupt_safe import Event, release_if_owned, release_own_locks
+from tq.util.libraries import list_hooks
+from tq.util.submission_log import get_submission_logger
 from tq.verdicts import Stopped
 
 POLLS_MAX: Final = 400  # On a busy machine, the other thread may not be scheduled for a while.
@@ -62,6 +63,14 @@ def interrupt(thread_id: int) -> None:
             _interrupt_commit(thread_id)
         else:
             raise_in_thread(thread_id, Stopped)
+
+
+def is_committing(thread_id: int) -> bool:
+    """Return whether an interrupt could abort the hooks of a database commit in that thread.
+
+    ``Stopped`` waits for such a commit, and the thread may run briefly after it.
+    """
+    return any(any(map(hooks.is_commit, frames_from(thread_frame(thread_id)))) for hooks in list_hooks())
 
 
 def cancel_interrupt(thread_id: int) -> None:
@@ -101,13 +110,25 @@ def _wait_for_commit(thread_id: int, until_ms: int) -> None:
 def _interrupt_commit(thread_id: int) -> None:
     frames = reversed(list(frames_from(thread_frame(thread_id))))
     stack = "\n".join(f"  {frame.f_code.co_filename}:{frame.f_lineno} in {frame.f_code.co_name}" for frame in frames)
-    tasks = take_unsent(thread_id)
+    reports = [hooks.before_commit_interrupt(thread_id) for hooks in list_hooks()]
     raise_in_thread(thread_id, Stopped)
     # The interrupted thread may hold a log handler's lock, which it releases only after this call has returned.
-    reporter = threading.Thread(target=report_interrupted_commit, args=[tasks, stack], name="tq-log", daemon=True)
+    reporter = threading.Thread(target=_report_commit, args=[reports, stack], name="tq-log", daemon=True)
     try:
         reporter.start()
     except RuntimeError:  # The process has run out of threads.
-        report_interrupted_commit(tasks, stack)
+        _report_commit(reports, stack)
     else:
         reporter.join(REPORT_S_MAX)
+
+
+def _report_commit(reports: list[Callable[[], None]], stack: str) -> None:
+    """Log the unsent tasks, and a warning that covers the submissions of the application's own hooks."""
+    for report in reports:
+        report()
+    get_submission_logger("tq.app").warning(
+        "tq: a task was interrupted during a slow database commit or its hooks. The data may be committed, but any "
+        "remaining hooks will not run. If they submit tasks, use the outbox instead, so that no task is lost. "
+        "The task was interrupted here:\n%s",
+        stack,
+    )

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple, get_args, get_origin
 from tq.calls.arguments import Parameters
 from tq.calls.identity import ArgumentRule
 from tq.calls.resource_marker import requested_resources
-from tq.client.celery_tasks import READ_BYTES_MAX, parse_headers
 from tq.errors import ConfigError, InvalidRequest
 from tq.model.input_markers import GROUP_MARKERS
 from tq.serialization.annotations import SignatureProxy
@@ -24,6 +23,7 @@ from tq.serialization.resolve_hints import resolve_hints
 from tq.serialization.typed_json import abstract_iterable_type, materialize
 from tq.serialization.unions import is_union, union_members
 from tq.util.event_loop import is_async_callable
+from tq.util.libraries import find_message_format
 from tq.util.running_task import may_be_replayed
 from tq.verdicts import Fatal
 
@@ -48,13 +48,9 @@ def needs_newer_code(error: BaseException | None) -> bool:
     return isinstance(error, InvalidRequest) and (error.detail.get("is_unknown") or needs_newer_code(error.__cause__))
 
 
-def reject_celery_message(name: str, payload: bytes) -> None:
-    """Raise ``BadArguments`` if Celery sent this payload, which the task ``name`` has failed to decode."""
-    if parse_headers(payload[:READ_BYTES_MAX]) is not None:
-        problem = (
-            f"{name}() cannot read a message that Celery sent. Give the ported task another name or queue, and keep a "
-            "Celery worker for the backlog. Then run `tq retry` for its dead tasks"
-        )
+def reject_foreign_message(name: str, payload: bytes) -> None:
+    """Raise ``BadArguments`` if another library sent this payload, which the task ``name`` has failed to decode."""
+    if (messages := find_message_format(payload)) and (problem := messages.explain_misdelivery(name, payload)):
         raise BadArguments(InvalidRequest(problem), may_fit_elsewhere=True) from None
 
 

@@ -280,7 +280,7 @@ ADVICE: Final = {
     "bad_arguments": Remedy(
         "correct the submitter's arguments. The task fails in a few minutes, unless another worker accepts them"
     ),
-    "celery.no_worker": Remedy("start a Celery worker that has this task. Otherwise, the task fails in a few minutes"),
+    "no_celery_worker": Remedy("start a Celery worker that has this task. Otherwise, the task fails in a few minutes"),
     "snoozed": Remedy("a snooze uses no attempt, so it repeats until the cause of this error is gone"),
     # Fixes for a task that has failed
     "dead.poison": Remedy(
@@ -292,7 +292,7 @@ ADVICE: Final = {
     "dead.permanent": Remedy("the error is permanent, so fix its cause before you retry the task"),
     "dead.futile": Remedy("fix the cause of the error, then retry the task. It resumes where it stopped"),
     "dead.unmet": Remedy("a dependency did not complete. Retrying this task also retries that dependency"),
-    "celery.chord": Remedy(
+    "chord": Remedy(
         "if this task's Celery chord has already failed, a retry does not start its body, {body}. Send the chord "
         "again, or retry its members and then call the body with their results. To list the members",
         "tq list --payload {group}",

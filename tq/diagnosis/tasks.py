@@ -53,7 +53,7 @@ def suggest_fixes(
         case "scheduled" if facts.get("ends_before_due"):
             return [advise("ends_before_due", facts)]
         case "scheduled" if is_argument_error(facts.get("snooze_error", "")):
-            return [advise("celery.no_worker" if facts.get("celery") else "bad_arguments", facts)]
+            return [advise("no_celery_worker" if facts.get("celery") else "bad_arguments", facts)]
         case "scheduled" | "waiting" if facts.get("has_worker") is False:
             return _suggest_worker(facts, workers, is_embedded=is_embedded)
         case "scheduled" | "waiting" if facts.get("snooze_error"):
@@ -101,7 +101,7 @@ def _suggest_for_chord(facts: ExplainFacts) -> list[Suggestion]:
     fields = celery if isinstance(celery, dict) else attrs.asdict(celery)
     if not fields.get("chord") or not fields.get("group"):
         return []
-    return [advise("celery.chord", facts, body=fields["chord"][0], group=fields["group"])]
+    return [advise("chord", facts, body=fields["chord"][0], group=fields["group"])]
 
 
 def _suggest_for_pending(facts: ExplainFacts, workers: Iterable[WorkerInfo], *, is_embedded: bool) -> list[Suggestion]:

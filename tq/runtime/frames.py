@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
 from typing import Any, Final
 
@@ -37,6 +37,11 @@ def inputs_of(frame: FrameType) -> list[object]:
     """Return the current values of a frame's parameters, or those of its closure if it has no parameters."""
     names, varargs, _keywords, values = inspect.getargvalues(frame)
     return [values.get(name) for name in [*names, *filter(None, [varargs])] or frame.f_code.co_freevars]
+
+
+def variables_of(frame: FrameType) -> Mapping[str, Any]:
+    """Return a frame's local variables. If the frame is running in another thread, they can change at any time."""
+    return frame.f_locals
 
 
 def module_of(frame: FrameType) -> str:

@@ -266,13 +266,13 @@ def test_parent_is_retried_only_after_its_overtaken_child(wait):
         assert parent.prices.applied[:2] == [2, 1]
 
 
-@pytest.mark.parametrize("wait", WAITS)
+@pytest.mark.parametrize("wait", [name for name in WAITS if name != "grandchild"])  # That has two dead parents.
 def test_nothing_advises_the_retry_of_a_parent_until_it_would_be_accepted(wait):
     with memory_broker() as broker:
         parent, client = Parent(broker, WAITS[wait]), broker.client
 
         def list_advisers():
-            (group,) = [group for group in client.failures() if group.type == "parent"]
+            (group,) = [group for group in client.failures() if group.example == parent.handle.id]
             steps = json.loads(parent.prices.tq("explain", parent.handle.id, "--output", "json").stdout)["next"]
             advises = {
                 "dry run": client.dry_run("retry", state="dead", type="parent").count,

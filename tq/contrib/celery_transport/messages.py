@@ -17,8 +17,8 @@ from kombu.transport import virtual
 from kombu.utils.json import dumps, loads
 
 from tq import limits
-from tq.client.celery_tasks import NO_TAG as NO_TAG
 from tq.client.specs import TaskSpec
+from tq.contrib.automatic.celery_messages import NO_TAG as NO_TAG
 from tq.contrib.celery_priorities import PRIORITY_BASE, PRIORITY_STEP
 from tq.model.notices import NOTICE_HEADER
 from tq.model.task_spec import JSON

@@ -15,9 +15,9 @@ from typing import Any, Final
 from kombu.serialization import loads
 
 from tq import limits
-from tq.client.celery_tasks import REVOKED_TYPE
 from tq.client.operations.outbox import use_outbox
 from tq.client.sync_client import Client
+from tq.contrib.automatic.celery_messages import REVOKED_TYPE
 from tq.contrib.celery_transport import marks
 from tq.contrib.celery_transport.messages import RUN_BITS, decode_body, derive_task_id
 from tq.contrib.celery_transport.queues import DECLARED_QUEUES

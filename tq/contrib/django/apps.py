@@ -9,8 +9,8 @@ from django.core import checks
 from django.core.signals import request_started
 from django.db.models.signals import post_migrate, pre_migrate
 
-from tq.attempt.django.shared_connections import note_request_start
 from tq.client.operations.outbox_search import OUTBOX_SEARCHES
+from tq.contrib.automatic.django_tenants import note_request_start
 
 
 class TqConfig(AppConfig):  # type: ignore[misc]

@@ -12,7 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django.tasks import task_backends
 
-from tq.attempt.django.tenants import public_schema
+from tq.contrib.automatic.django_tenants import public_schema
 from tq.contrib.django.default_outbox import has_default_outbox
 from tq.contrib.django.real_brokers import is_testing
 

@@ -10,10 +10,10 @@ from typing import Final
 import attrs
 
 from tq import limits
-from tq.attempt.commit_hooks import track_hook
 from tq.calls.interfaces import AppInterface
 from tq.client.operations.outbox import Outbox, OutboxEntry, is_atomic_batch, send
 from tq.client.sync_client import client_method
+from tq.contrib.automatic.django_commits import track_hook
 from tq.contrib.django.async_transactions import ConnectionHandle, find_atomic_block
 from tq.contrib.django.real_brokers import reject_if_testing
 from tq.contrib.django.submission import report_unsubmitted

@@ -19,7 +19,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
-from tq.attempt.django.connections import close_broken_connections
+from tq.contrib.automatic.django_connections import close_broken_connections
 from tq.durable.open_steps import StepTrackingPool
 from tq.util.running_task import CURRENT_STEP, CURRENT_TRY
 

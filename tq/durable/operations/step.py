@@ -14,7 +14,6 @@ from contextvars import copy_context
 from typing import Any, ParamSpec, TypeVar
 
 from tq.attempt.charges import charges_of
-from tq.attempt.django.connections import close_broken_connections, find_django_connections
 from tq.attempt.programming_errors import misplaced_call_error
 from tq.calls.call_limits import CallLimits
 from tq.calls.effects import arun_effects, run_effects
@@ -33,6 +32,7 @@ from tq.durable.replay.call_sites import CallSite, current_site
 from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.runtime.frames import caller_frame
 from tq.util.event_loop import current_loop_library, is_async_callable
+from tq.util.libraries import list_hooks
 from tq.util.running_task import CURRENT_STEP, is_worker, unrecorded_clock
 from tq.util.seconds import Seconds
 from tq.verdicts import Stopped
@@ -243,9 +243,9 @@ class BlockingStep(BaseStep[P, R]):
             return run_effects(limits.run_nested(functools.partial(self.function, *args, **kwargs)))  # type: ignore[no-any-return]
         if is_on_loop:
             raise _blocking_call_error(self.identity.name)
-        # Reject a call inside a Django transaction, because a rollback would not remove the stored result.
-        _check_transaction(self.identity.name)
-        close_broken_connections()
+        for hooks in list_hooks():
+            if reason := hooks.before_step(self.identity.name):
+                raise misplaced_call_error(reason)
         call = self._create_call(context, args, kwargs, self._creator_branch)
         # Register this thread, so that the task is not suspended while the thread is still working.
         call.step_log.waits.note_thread()
@@ -291,16 +291,6 @@ def _blocking_call_error(name: str) -> InvalidState:
         f"cannot call step {name} in an `async def` task: it is a `def` function and would block the event loop. Run "
         "it in a thread with `asyncio.to_thread(step(f), ...)`, or with `to_thread.run_sync` from trio or anyio."
     )
-
-
-def _check_transaction(name: str) -> None:
-    """Raise ``InvalidState`` inside a Django transaction, except one that Django's ``TestCase`` opened."""
-    for connection in find_django_connections():
-        if any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):
-            raise misplaced_call_error(
-                f"cannot call step {name} inside `transaction.atomic()`: its result would stay stored even if the "
-                "transaction rolled back. Open the transaction inside the step instead."
-            )
 
 
 def _step_name(function: Any, key: StepKey | None, name: str | None) -> str:

@@ -16,22 +16,16 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Iterable, Sized
+from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from traceback import walk_tb
+from types import FrameType
 from typing import Any, Final
 
 import attrs
 
-from tq.attempt.django.connections import (
-    close_broken_connections,
-    explain_pool_wait,
-    find_django_connections,
-    is_waiting_for_pool,
-)
-from tq.attempt.django.context import with_django_context
 from tq.attempt.outcomes import outcome_of_error
 from tq.calls.effects import Effect, Effects
 from tq.client.specs import encode_retry
@@ -52,11 +46,14 @@ from tq.runtime.frames import frames_from, thread_frame
 from tq.system import RealClock
 from tq.util.event_loop import current_loop_library
 from tq.util.interrupt_safe import Event, new_lock
+from tq.util.libraries import list_hooks
 from tq.util.running_task import CURRENT_TRY
 from tq.util.seconds import Seconds
+from tq.util.warn_once import OnceLogger
 from tq.verdicts import Stopped
 
 MESSAGE_CHARS_MAX: Final = 1_000  # Of the error message that is stored with a failed try.
+_BLOCKED_STEPS: Final = OnceLogger()
 
 
 @attrs.frozen
@@ -150,7 +147,8 @@ def run_tries(
 
 def _call_in_this_thread(function: Callable[[], Any]) -> Any:
     if CURRENT_TRY.get():
-        close_broken_connections(is_retry=True)
+        for hooks in list_hooks():
+            hooks.before_step_retry()
     return function()
 
 
@@ -222,7 +220,9 @@ def call_with_timeout(function: Callable[[], Any], name: str, timeout_ms: int, n
     The wait for the thread is limited in real time. The call's duration is also measured with ``now_ms``, the worker's
     clock, which is virtual under ``tq.testing``. Exceeding the limit on either clock is a timeout.
     """
-    thread, clock = _StepThread(with_django_context(function), now_ms), RealClock()
+    for hooks in list_hooks():
+        function = hooks.wrap_for_thread(function, is_step=True)
+    thread, clock = _StepThread(function, now_ms), RealClock()
     deadline_ms = clock.monotonic_ms() + timeout_ms
     try:
         thread.start()
@@ -236,14 +236,21 @@ def call_with_timeout(function: Callable[[], Any], name: str, timeout_ms: int, n
         while thread in _abandoned and len(_abandoned) > ABANDONED_THREADS_MAX:
             thread.finished.wait(POLL_S)
         error = _timeout_error(name, timeout_ms)
-        if thread.was_waiting_for_pool:
-            explain_pool_wait(name, error)
+        _explain_block(name, thread.last_frames, error)
         raise error
     if thread.error is not None:
-        if is_waiting_for_pool(frame for frame, _line in walk_tb(thread.error.__traceback__)):
-            explain_pool_wait(name, thread.error)
+        _explain_block(name, [frame for frame, _line in walk_tb(thread.error.__traceback__)], thread.error)
         raise thread.error
     return thread.value
+
+
+def _explain_block(name: str, frames: list[FrameType], error: BaseException) -> None:
+    """Report why a library has blocked a step's thread in the error, and in the log because a retry hides that."""
+    for hooks in list_hooks():
+        if cause := hooks.explain_blocked_step(name, frames):
+            error.add_note(f"tq: {cause}")
+            _BLOCKED_STEPS.warn(name, "tq: %s", cause)
+    frames.clear()  # They would keep the step's variables alive.
 
 
 class _StepThread(threading.Thread):
@@ -255,7 +262,7 @@ class _StepThread(threading.Thread):
         self.value: Any = None
         self.error: BaseException | None = None
         self.elapsed_ms = 0
-        self.was_waiting_for_pool = False  # At the time when the thread was abandoned.
+        self.last_frames: list[FrameType] = []  # The stack at the time when the thread was abandoned.
         self._function = function
         self._now_ms = now_ms
         self._variables = copy_context()
@@ -295,12 +302,8 @@ class _StepThread(threading.Thread):
         if self._clean_up is not None:
             self._clean_up()
         try:
-            # Django's connection pool never reclaims the connection of a thread that has exited.
-            for connection in find_django_connections():
-                # The caller has yet to read a lazy result, which may need a cursor. A pool keeps its connections open.
-                is_lazy = isinstance(self.value, Iterable) and not isinstance(self.value, Sized)
-                if not is_lazy or getattr(connection, "pool", None) is not None:
-                    connection.close()
+            for hooks in list_hooks():
+                hooks.end_step_thread(self.value)
         finally:
             self.finished.set()
 
@@ -318,6 +321,6 @@ class _StepThread(threading.Thread):
             if self.ident is not None:
                 _abandoned.add(self)
                 self._clean_up = release_leaked_locks
-                self.was_waiting_for_pool = is_waiting_for_pool(frames_from(thread_frame(self.ident)))
+                self.last_frames = list(frames_from(thread_frame(self.ident)))
                 interrupt(self.ident)
             return True

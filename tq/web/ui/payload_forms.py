@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Final
 
 from starlette.responses import Response
 
-from tq.client import celery_tasks
 from tq.client.models import TaskInfo
 from tq.client.specs import CONTENT_TYPE_DEFAULT, Retry, TaskSpec
 from tq.errors import Conflict, InvalidState
 from tq.model.enums import RUN_AGAIN_HEADER, RUN_HEADER
 from tq.model.task_spec import JSON
+from tq.util.libraries import find_message_format
 from tq.web.api.http import read_form
 from tq.web.api.idempotency import deduplicate_form
 from tq.web.ui.health_summary import capitalize_first
@@ -30,7 +30,7 @@ async def edit_payload(page: PageRequest) -> Response:
     task: TaskInfo = await client.get(page.request.path_params["id"])
     back = f"/tasks/{task.id}"
     try:
-        payload = _read_edited_payload(task, form, celery_tasks.replace_arguments)
+        payload = _read_edited_payload(task, form, is_copy=False)
     except (ValueError, RecursionError) as error:
         return page.site.redirect_with_error(back, f"The task was not changed, because {_describe(task, error)}.")
     if payload == task.payload:
@@ -55,7 +55,7 @@ async def resubmit_task(page: PageRequest) -> Response:
     form = await read_form(page.request)
     original: TaskInfo = await page.context.client.get(page.request.path_params["id"])
     try:
-        payload = _read_edited_payload(original, form, celery_tasks.build_resubmission)
+        payload = _read_edited_payload(original, form, is_copy=True)
     except (ValueError, RecursionError) as error:
         return page.site.redirect_with_error(
             f"/tasks/{original.id}", f"The task was not submitted, because {_describe(original, error)}."
@@ -99,19 +99,17 @@ def get_editable_payload(task: TaskInfo) -> str | None:
 
     Returns None if the data cannot be edited in a form.
     """
-    if task.celery is None:
+    if task.celery is None or (messages := find_message_format(task.payload)) is None:
         return to_editable_text(task.payload or b"", task.content_type)
-    arguments = celery_tasks.extract_arguments(task.payload or b"")
+    arguments = messages.extract_arguments(task.payload or b"")
     return None if arguments is None else to_editable_text(arguments, JSON)
 
 
-def _read_edited_payload(
-    original: TaskInfo, form: Mapping[str, Sequence[str]], build_message: Callable[[bytes, bytes], bytes]
-) -> bytes:
+def _read_edited_payload(original: TaskInfo, form: Mapping[str, Sequence[str]], *, is_copy: bool) -> bytes:
     """Return the payload from a form in which the user could edit that of the task ``original``.
 
     An unedited payload is returned byte for byte, and an edited one keeps its original line endings. For a Celery task,
-    the form contains only the arguments, which ``build_message`` puts into the original message.
+    the form contains only the arguments, which go into the original message. ``is_copy`` detaches that message.
 
     Raises:
         ValueError: The Celery arguments are invalid, or a JSON payload is no longer valid JSON.
@@ -122,7 +120,8 @@ def _read_edited_payload(
     # The form could not offer this payload for editing, for example because it is binary.
     if original_text is None:
         return payload
-    if original.celery is not None:
+    if original.celery is not None and (messages := find_message_format(payload)):
+        build_message = messages.build_resubmission if is_copy else messages.replace_arguments
         return build_message(payload, form.get("payload", [original_text])[0].encode())
     if "payload" not in form:
         return payload

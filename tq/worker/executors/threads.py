@@ -27,16 +27,16 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import Final
 
-from tq.attempt.interrupt import cancel_interrupt, interrupt, release_leaked_locks
+from tq.attempt.interrupt import cancel_interrupt, interrupt, is_committing, release_leaked_locks
 from tq.attempt.outcomes import STOPPED_OUTCOME
 from tq.protocol.outcomes import AttemptOutcome, build_failure
-from tq.runtime.commits import is_committing
 from tq.util.interrupt_safe import new_lock
+from tq.util.libraries import list_hooks
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt, TakeSuccessor, no_successor
 from tq.worker.attempts.completions import CompletionQueue, Wake
 from tq.worker.executors.invoke import invoke
-from tq.worker.process_state.thread_locals import RAISED_KINDS, THREAD_LOCALS, close_django_connections
+from tq.worker.process_state.thread_locals import RAISED_KINDS, THREAD_LOCALS
 
 THREAD: Final = "thread"
 
@@ -140,7 +140,8 @@ class HandlerThread(threading.Thread):
             if self._is_interrupted or outcome.kind in RAISED_KINDS:  # The thread's sessions end with it.
                 self.is_retired = True
                 self._on_finished(attempt, outcome)
-                close_django_connections()
+                for hooks in list_hooks():
+                    hooks.end_handler_thread()
                 return
             successor = self._take_successor(attempt)
             if successor is not None and successor.handler.executor == THREAD:

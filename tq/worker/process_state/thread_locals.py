@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 import threading
-from contextlib import suppress
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
@@ -51,17 +50,6 @@ def _roll_back(local: Any) -> bool:
     except Exception:  # noqa: BLE001 - each driver has its own errors, and the caller discards the thread or process
         return False
     return True
-
-
-def close_django_connections() -> None:
-    """Close the connections of a thread that is ending. They are in cycles, which only a rare full collection frees."""
-    db: Any = sys.modules.get("django.db")
-    if not hasattr(db, "connections") or not sys.modules["django.conf"].settings.configured:
-        return
-    for connection in db.connections.all(initialized_only=True):
-        if not connection.allow_thread_sharing:
-            with suppress(db.Error):  # Django discards a broken connection nevertheless.
-                connection.close()
 
 
 THREAD_LOCALS: Final = _ThreadLocals()

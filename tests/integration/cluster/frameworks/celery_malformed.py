@@ -6,7 +6,7 @@ import json
 import uuid
 from typing import Any
 
-from tq.client.celery_tasks import NO_TAG
+from tq.contrib.automatic.celery_messages import NO_TAG
 
 TASK = "tests.integration.cluster.frameworks.celery_shop.add"
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.cli.fake import FakeClient, run
 from tq import App
-from tq.cli.commands import doctor
+from tq.diagnosis import on_request
 from tq.testing import memory_broker
 
 METHODS = ("limits", "set_limit", "unset_limit", "pause_limit", "resume_limit")
@@ -96,7 +96,7 @@ def test_doctor_names_a_limit_that_has_a_backlog_but_no_worker(broker):
     worker = broker.run(app)
     call.submit_many([(), ()])
     broker.advance(1)
-    assert list(doctor._check_limits(broker.client)) == []
+    assert list(on_request._check_limits(broker.client)) == []
     worker.stop()
-    (finding,) = doctor._check_limits(broker.client)
-    assert "tq limits unset daily" in str(finding)
+    (finding,) = on_request._check_limits(broker.client)
+    assert "tq limits unset daily" in finding.problem.action

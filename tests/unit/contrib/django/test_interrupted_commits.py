@@ -20,10 +20,10 @@ from tests.unit.contrib.django_site import BACKEND
 from tests.unit.worker.jobs import create_attempt, create_context, request_stop
 from tq import Handlers, Stopped
 from tq.attempt import interrupt
+from tq.attempt.interrupt import is_committing
 from tq.contrib.django import Connections, app, on_commit
 from tq.contrib.django.outbox import wake_relays
 from tq.durable.operations import step_tries
-from tq.runtime.commits import is_committing
 from tq.testing import memory_broker
 from tq.worker.executors.threads import ThreadExecutor
 

@@ -15,7 +15,7 @@ from django.utils import timezone
 
 from tests.unit.contrib.django_site import BACKEND, FILES, TASKS
 from tq import ClientMiddleware, group
-from tq.attempt.django.shared_connections import note_request_start
+from tq.contrib.automatic.django_tenants import note_request_start
 from tq.contrib.django import app
 from tq.testing import memory_broker
 

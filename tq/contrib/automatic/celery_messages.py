@@ -1,5 +1,7 @@
 """Decoding of tasks sent through tq's Celery transport, so that they can be displayed in Celery's terms.
 
+This module is a ``MessageFormat`` (``tq/util/libraries.py``).
+
 The payload of such a task is a kombu message in JSON. Its headers identify the task, and its body holds the arguments
 (``tq/contrib/celery_transport/messages.py``). Celery's results are stored in the broker's key-value store
 (``result_backend.py`` in that package). This module reads both without importing Celery. The data is untrusted:
@@ -16,6 +18,7 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
+from tq.client.task_records import CeleryTask
 from tq.util.redact import mask_secrets
 
 READ_BYTES_MAX: Final = limits.MIB
@@ -23,7 +26,7 @@ READ_BYTES_MAX: Final = limits.MIB
 HEADERS_PREFIX: Final = '{"headers": '
 """The start of a Celery message. Messages from older tq versions start with ``BODY_PREFIX`` instead."""
 BODY_PREFIX: Final = b'{"body": "'
-RESULT_KEY: Final = "celery-task-meta-"
+RESULT_KEY = "celery-task-meta-"
 NO_TAG: Final = "00000000-0000-0000-0000-000000000000"
 """The delivery tag of a message that takes its ID from its tq task, such as one that a schedule submits repeatedly."""
 REVOKED_TYPE: Final = "tq.revoked"
@@ -37,36 +40,6 @@ _STATE_PATTERN: Final = re.compile(rb'\{"status": "(\w{1,64})"')
 _TOKEN_PATTERN: Final = re.compile(
     r"""'([^\W\d]\w*)': |'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[\[({]|[\])}]|, |.""", re.DOTALL
 )
-
-
-@attrs.frozen
-class CeleryTask:
-    """Celery's metadata for a task that was sent through tq's Celery transport.
-
-    Attributes:
-        id: Celery's task ID, which stays the same across Celery retries.
-        arguments: The arguments formatted as in a function call, and truncated as Celery does.
-        retries: How many times Celery ran the task before this run.
-        state: Celery's state for the last run, such as ``SUCCESS`` or ``RETRY``. None if the result is not stored in
-            tq, has expired, or is not visible to this API key.
-        eta: The scheduled start time, in Celery's format.
-        parent: The Celery ID of the task that sent this one.
-        root: The Celery ID of the first task in the workflow.
-        group: The ID of the Celery group that contains the task.
-        chord: The ``(name, id)`` of the callback that runs when the whole group has finished.
-        chain: The ``(name, id)`` of each task that follows in the chain.
-    """
-
-    id: str
-    arguments: str = ""
-    retries: int = 0
-    state: str | None = None
-    eta: str | None = None
-    parent: str | None = None
-    root: str | None = None
-    group: str | None = None
-    chord: tuple[str, str] | None = None
-    chain: tuple[tuple[str, str], ...] = ()
 
 
 def parse_headers(prefix: bytes) -> dict[str, Any] | None:
@@ -114,6 +87,22 @@ def parse_task(payload: bytes, id: str) -> CeleryTask | None:
         group=_sanitize_text(headers.get("group")),
         chord=_parse_signature(embedded.get("chord")),
         chain=tuple(filter(None, map(_parse_signature, signatures))),
+    )
+
+
+def preview_arguments(prefix: bytes) -> str | None:
+    """Return the arguments in the start of a payload as in a function call, or None if it is not a Celery message."""
+    headers = parse_headers(prefix)
+    return None if headers is None else format_arguments(headers)
+
+
+def explain_misdelivery(name: str, payload: bytes) -> str:
+    """Return why the tq task ``name`` cannot decode a payload if it is a Celery message, or else an empty string."""
+    if parse_headers(payload[:READ_BYTES_MAX]) is None:
+        return ""
+    return (
+        f"{name}() cannot read a message that Celery sent. Give the ported task another name or queue, and keep a "
+        "Celery worker for the backlog. Then run `tq retry` for its dead tasks"
     )
 
 

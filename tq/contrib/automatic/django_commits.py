@@ -1,4 +1,4 @@
-"""Reports the submissions that are lost when ``Stopped`` or an error aborts a database transaction's commit hooks.
+"""Reports the submissions that are lost when ``Stopped`` or an error aborts the commit hooks of a Django transaction.
 
 The hooks cannot report this themselves. The exception may arrive in the application's own hook, or the process may be
 killed while a hook is blocked. Hooks are therefore registered here, so that the interrupting thread can list them.
@@ -8,13 +8,15 @@ The references are weak, because Django signals a rollback only by dropping its 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import wraps
 from threading import get_ident
 from traceback import walk_tb
+from types import FrameType
 from typing import Final
 from weakref import ref
 
-from tq.runtime.commits import is_commit
+from tq.runtime.frames import module_of, variables_of
 from tq.util.submission_log import get_submission_logger
 from tq.verdicts import Stopped
 
@@ -22,6 +24,8 @@ Hook = Callable[[], None]
 Tasks = list[tuple[str, str | None]]
 """The type of each task, and its ID if it already has one."""
 
+# The outbox has already stored its tasks, so they do not depend on this hook.
+_OUTBOX_HOOK: Final = "tq.contrib.django.outbox.wake_relays"
 _INTERRUPTED: Final = "the submitting task was interrupted during a commit or its hooks"
 _UNSENT: Final[dict[ref[Hook], tuple[int, Tasks]]] = {}
 
@@ -82,12 +86,19 @@ def report_unsent(tasks: Tasks, cause: str = _INTERRUPTED) -> None:
         )
 
 
-def report_interrupted_commit(tasks: Tasks, stack: str) -> None:
-    """Log the unsent tasks, and a warning that covers the submissions of the application's own hooks."""
-    report_unsent(tasks)
-    get_submission_logger("tq.app").warning(
-        "tq: a task was interrupted during a slow database commit or its hooks. The data may be committed, but any "
-        "remaining hooks will not run. If they submit tasks, use the outbox instead, so that no task is lost. "
-        "The task was interrupted here:\n%s",
-        stack,
-    )
+def is_commit(frame: FrameType) -> bool:
+    """Return whether a frame is running commit hooks, or is committing a transaction whose hooks may submit tasks."""
+    # The frame keeps running, so a variable may not be set yet. Another version of Django may also lack it.
+    with suppress(KeyError, AttributeError):
+        match module_of(frame), frame.f_code.co_qualname:
+            case "django.db.backends.base.base", "BaseDatabaseWrapper.run_and_clear_commit_hooks":
+                return True
+            case "django.db.transaction", "Atomic.__exit__":
+                connection = variables_of(frame)["connection"]
+                if variables_of(frame)["exc_type"] is None and not connection.in_atomic_block:
+                    return any(_name_hook(entry[1]) != _OUTBOX_HOOK for entry in connection.run_on_commit)
+    return False
+
+
+def _name_hook(hook: object) -> str:
+    return f"{getattr(hook, '__module__', '')}.{getattr(hook, '__name__', '')}"

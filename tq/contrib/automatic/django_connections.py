@@ -1,16 +1,14 @@
-"""Gives steps access to Django's database connections, without importing Django."""
+"""Checks and closes the database connections of steps and handler threads."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sized
+from contextlib import suppress
 from types import FrameType
-from typing import Any, Final
+from typing import Any
 
 from tq.runtime.frames import module_of
-from tq.util.warn_once import OnceLogger
-
-_POOL_WAITS: Final = OnceLogger()
 
 
 def find_django_connections() -> list[Any]:
@@ -45,22 +43,30 @@ def _is_in_use(connection: Any) -> bool:
     return bool(connection.lock.locked() or connection.info.transaction_status == psycopg.pq.TransactionStatus.ACTIVE)
 
 
+def is_in_transaction() -> bool:
+    """Return whether this thread is inside ``transaction.atomic()``, except one that Django's ``TestCase`` opened."""
+    blocks = (block for connection in find_django_connections() for block in connection.atomic_blocks)
+    return any(not getattr(block, "_from_testcase", False) for block in blocks)
+
+
+def close_step_connections(result: object) -> None:
+    """Close the connections of a step's own thread. A pool never reclaims those of a thread that has exited."""
+    # The caller has yet to read a lazy result, which may need a cursor. A pool keeps its connections open.
+    is_lazy = isinstance(result, Iterable) and not isinstance(result, Sized)
+    for connection in find_django_connections():
+        if not is_lazy or getattr(connection, "pool", None) is not None:
+            connection.close()
+
+
+def close_handler_connections() -> None:
+    """Close the connections of a thread that is ending. They are in cycles, which only a rare full collection frees."""
+    for connection in find_django_connections():
+        if not connection.allow_thread_sharing:
+            with suppress(sys.modules["django.db"].Error):  # Django discards a broken connection nevertheless.
+                connection.close()
+
+
 def is_waiting_for_pool(frames: Iterable[FrameType]) -> bool:
     """Return whether a stack or traceback shows Django asking its pool for a connection."""
     calls = {(module_of(frame).partition(".")[0], frame.f_code.co_name) for frame in frames}
     return {("django", "get_new_connection"), ("psycopg_pool", "getconn")} <= calls
-
-
-def explain_pool_wait(step_name: str, error: BaseException) -> None:
-    """Report that a step's thread got no connection, in the error and also in the log, because a retry hides the error.
-
-    The task cannot return its own connection to the pool, because it may hold a cursor, an advisory lock or session
-    settings. It cannot lend the connection either, because a step that has timed out may still be using it.
-    """
-    message = (
-        f"step {step_name} got no connection from Django's pool in time. A step with a `timeout` needs its own "
-        "connection in addition to its task's. Unless the database is unavailable, set the pool's `max_size` to at "
-        'least twice the worker\'s concurrency. `"pool": True` allows only four connections.'
-    )
-    error.add_note(f"tq: {message}")
-    _POOL_WAITS.warn(step_name, "tq: %s", message)

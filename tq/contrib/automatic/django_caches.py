@@ -1,4 +1,4 @@
-"""Lets attempts and steps reuse Django's cache objects, and with them their connections, without importing Django.
+"""Lets attempts and steps reuse Django's cache objects, and with them their connections.
 
 Django keeps these objects in context variables, which end with each attempt. A set of them is therefore lent to one
 attempt at a time, so there are never more sets than concurrent attempts and step threads.

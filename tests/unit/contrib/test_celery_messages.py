@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from tests.unit.client.celery_payloads import CELERY, ID, payload
 from tests.unit.client.fake_broker import FakeBroker
 from tq import Client, limits
-from tq.client import celery_tasks
 from tq.client.decode import PREVIEW_CHARS_MAX, preview_arguments
+from tq.contrib.automatic import celery_messages
 from tq.contrib.celery_transport.messages import decode_message
 from tq.errors import PermissionDenied, to_wire
 from tq.protocol import messages as m
@@ -33,7 +33,7 @@ from tq.protocol import messages as m
 )
 def test_arguments_are_formatted_like_a_call(args: Any, kwargs: Any, written: str) -> None:
     data = payload(args, kwargs)
-    task = celery_tasks.parse_task(data, "of tq")
+    task = celery_messages.parse_task(data, "of tq")
     assert task is not None
     assert (task.id, task.arguments, preview_arguments(data)) == (ID, written, written)
 
@@ -47,20 +47,20 @@ def test_workflow_position_is_decoded() -> None:
     after = chain(CELERY.signature("b", (1,)).set(task_id="of b"), CELERY.signature("c").set(task_id="of c"))
     body = CELERY.signature("total").set(task_id="of total")
     data = payload(group_id="g", parent_id="p", root_id="r", retries=2, chain=list(after.tasks)[::-1], chord=body)
-    task = celery_tasks.parse_task(data, "of tq")
+    task = celery_messages.parse_task(data, "of tq")
     assert task is not None
     assert (task.retries, task.parent, task.root, task.group) == (2, "p", "r", "g")
     assert (task.chord, task.chain) == (("total", "of total"), (("b", "of b"), ("c", "of c")))
 
 
 def test_only_headers_of_large_or_pickled_messages_are_read() -> None:
-    long = payload(("x" * celery_tasks.READ_BYTES_MAX,), retries=1, chord=CELERY.signature("total"))
-    task = celery_tasks.parse_task(long, "of tq")
+    long = payload(("x" * celery_messages.READ_BYTES_MAX,), retries=1, chord=CELERY.signature("total"))
+    task = celery_messages.parse_task(long, "of tq")
     assert task is not None
     assert (task.retries, task.chord) == (1, None)
     assert preview_arguments(long[: limits.LIST_PAYLOAD_BYTES_MAX]).startswith("'xxx")
     message = json.loads(payload((1, 2))) | {"body": pickle.dumps(Trap()).decode("latin-1")}
-    task = celery_tasks.parse_task(json.dumps(message).encode(), "of tq")
+    task = celery_messages.parse_task(json.dumps(message).encode(), "of tq")
     assert task is not None
     assert task.arguments == "1, 2"
 
@@ -88,11 +88,11 @@ def test_malformed_messages_are_tolerated(headers: dict[str, Any], then: Any, no
         data = json.dumps(written).encode()
         for part in (data, data[:-cut]):
             preview_arguments(part).encode()
-            celery_tasks.extract_arguments(part)
-            task = celery_tasks.parse_task(part, ID)
+            celery_messages.extract_arguments(part)
+            task = celery_messages.parse_task(part, ID)
             if task is not None:
-                repr(celery_tasks.with_state(task, json.dumps({"status": then, "result": note}).encode())).encode()
-    assert celery_tasks.with_state(celery_tasks.CeleryTask(ID), b'{"status": "SUCCESS", ')[0].state == "SUCCESS"
+                repr(celery_messages.with_state(task, json.dumps({"status": then, "result": note}).encode())).encode()
+    assert celery_messages.with_state(celery_messages.CeleryTask(ID), b'{"status": "SUCCESS", ')[0].state == "SUCCESS"
 
 
 def test_preview_of_other_payloads() -> None:
@@ -113,14 +113,14 @@ def test_preview_of_json_that_is_not_utf8_is_empty(data: bytes) -> None:
 
 def test_resubmission_is_detached_from_its_workflow() -> None:
     data = payload((1, 2), group_id="g", parent_id="p", retries=2, chord=CELERY.signature("total"))
-    assert json.loads(celery_tasks.extract_arguments(data) or b"") == {"args": [1, 2], "kwargs": {}}
-    resubmission = celery_tasks.build_resubmission(data, b'{"args": [5], "kwargs": {"y": 6}}')
-    task = celery_tasks.parse_task(resubmission, "another")
-    assert task == celery_tasks.CeleryTask("another", "5, y=6")
+    assert json.loads(celery_messages.extract_arguments(data) or b"") == {"args": [1, 2], "kwargs": {}}
+    resubmission = celery_messages.build_resubmission(data, b'{"args": [5], "kwargs": {"y": 6}}')
+    task = celery_messages.parse_task(resubmission, "another")
+    assert task == celery_messages.CeleryTask("another", "5, y=6")
     assert decode_message(resubmission, "another")["headers"]["id"] == "another"
     for wrong in (b"", b"[]", b'{"args": []}', b'{"args": {}, "kwargs": []}', b'{"args": 1, "kwargs": {}}'):
         with pytest.raises(ValueError):
-            celery_tasks.build_resubmission(data, wrong)
+            celery_messages.build_resubmission(data, wrong)
 
 
 # ---- Through a broker --------------------------------------------------------------------------------
