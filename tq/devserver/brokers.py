@@ -21,6 +21,7 @@ RESERVATION_HOST: Final = "127.3.7.9"
 ANY_PORT: Final = 0  # Binding this port makes the kernel choose a free one.
 PORT_STRIDE: Final = 10  # The nodes of a cluster use 7379, 7389, 7399 and so on.
 READY_TIMEOUT_S: Final = 30.0
+ROLE_TIMEOUT_S: Final = 3.0
 POLL_S: Final = 0.05
 READ_BYTES: Final = 10_000
 METRICS_VARIABLE: Final = "TQ_NODE__METRICS_LISTEN"
@@ -147,7 +148,11 @@ class PortReservations:
 
 
 class DevBrokers:
-    """The broker processes. ``on_exit`` is called if a single broker exits unexpectedly. A cluster keeps running."""
+    """The broker processes. ``make cluster`` uses this class too.
+
+    ``on_exit`` is called if a single broker exits unexpectedly. A cluster keeps running instead, and suggests
+    restarting the node with ``start_command``.
+    """
 
     def __init__(
         self,
@@ -156,8 +161,10 @@ class DevBrokers:
         environ: Mapping[str, str],
         log_level: str,
         print_line: PrintLine,
-        on_exit: Callable[[Subprocess, str], None],
+        on_exit: Callable[[Subprocess, str], None] | None = None,
+        start_command: str = "tq dev --start",
     ) -> None:
+        self._start_command = start_command
         self._addresses = {addresses.name: addresses for addresses in nodes}
         self._print_line = print_line
         self._is_cluster = len(nodes) > 1
@@ -166,29 +173,37 @@ class DevBrokers:
                 addresses.name,
                 broker_command(addresses, directory, log_level, is_cluster=self._is_cluster),
                 broker_environ(environ, addresses, is_cluster=self._is_cluster),
-                self._on_node_exit if self._is_cluster else on_exit,
+                self._on_node_exit if self._is_cluster or on_exit is None else on_exit,
                 print_line,
             )
             for addresses in nodes
         }
 
     def _on_node_exit(self, process: Subprocess, description: str) -> None:
-        self._print_line("dev", f"{process.name} {description}. Restart it with `tq dev --start {process.name}`.")
+        self._print_line(
+            "dev", f"{process.name} {description}. Restart it with `{self._start_command} {process.name}`."
+        )
+
+    async def spawn(self, nursery: trio.Nursery) -> None:
+        for process in self._processes.values():
+            await process.start(nursery)
+
+    async def fetch_roles(self) -> dict[str, str | None]:
+        """Return each broker's role, or None if it is not ready."""
+        return {name: await _fetch_role(addresses) for name, addresses in self._addresses.items()}
 
     async def start(self, nursery: trio.Nursery, shutdown_requested: trio.Event) -> bool:
         """Start all brokers, and return whether they became ready."""
-        for process in self._processes.values():
-            await process.start(nursery)
+        await self.spawn(nursery)
         with trio.move_on_after(READY_TIMEOUT_S):
             while not shutdown_requested.is_set():
-                roles = [await _fetch_role(addresses) for addresses in self._addresses.values()]
-                if None not in roles:
+                if None not in (await self.fetch_roles()).values():
                     return True
                 if not any(process.is_alive for process in self._processes.values()):
                     return False
                 await trio.sleep(POLL_S)
             return False
-        not_ready = [name for name, addresses in self._addresses.items() if await _fetch_role(addresses) is None]
+        not_ready = [name for name, role in (await self.fetch_roles()).items() if role is None]
         self._print_line("dev", f"{' and '.join(not_ready)} did not become ready within {READY_TIMEOUT_S:g} s")
         return False
 
@@ -196,16 +211,14 @@ class DevBrokers:
         """Run a command such as ``kill leader`` or ``start n2``, and return a report. Raises ``ConfigError``."""
         action, _, name = line.partition(" ")
         if action == "kill":
-            process = self._get_process(await self._find_leader() if name == LEADER else name)
-            if not process.is_alive:
-                raise ConfigError(f"{process.name} is not running. Start it with `tq dev --start {process.name}`.")
+            process = await self.find_running(name)
             process.kill()
             await process.wait()
-            self._print_line("dev", f"{process.name} was killed. Restart it with `tq dev --start {process.name}`.")
+            self._on_node_exit(process, "was killed")
             return f"{process.name} was killed with SIGKILL"
         stopped = [
             process
-            for process in (self._processes.values() if name == ALL else [self._get_process(name)])
+            for process in (self._processes.values() if name == ALL else [self.get_process(name)])
             if not process.is_alive
         ]
         if not stopped:
@@ -219,15 +232,22 @@ class DevBrokers:
             return f"{names} started"
         return (
             f"{names} started, but did not become ready within {READY_TIMEOUT_S:g} s. "
-            "Check that a majority of the nodes are running, and see the output of `tq dev` for errors."
+            "Check that a majority of the nodes are running, and look for errors in their output."
         )
 
-    def _get_process(self, name: str) -> Subprocess:
+    async def find_running(self, name: str) -> Subprocess:
+        """Return a node by its name or as ``leader``. Raises ``ConfigError`` unless it is running."""
+        process = self.get_process(await self.find_leader() if name == LEADER else name)
+        if not process.is_alive:
+            raise ConfigError(f"{process.name} is not running. Start it with `{self._start_command} {process.name}`.")
+        return process
+
+    def get_process(self, name: str) -> Subprocess:
         if name not in self._processes:
             raise ConfigError(f"unknown node {name!r}. The nodes are {', '.join(self._processes)}.")
         return self._processes[name]
 
-    async def _find_leader(self) -> str:
+    async def find_leader(self) -> str:
         for name, addresses in self._addresses.items():
             if await _fetch_role(addresses) == LEADER:
                 return name
@@ -272,12 +292,12 @@ async def _fetch_role(addresses: NodeAddresses) -> str | None:
     host, _colon, port = addresses.metrics.rpartition(":")
     response = b""
     try:
-        stream = await trio.open_tcp_stream(host.strip("[]"), int(port))
-        async with stream:
-            await stream.send_all(b"GET /health/ready HTTP/1.1\r\nHost: dev\r\nConnection: close\r\n\r\n")
-            while data := await stream.receive_some(READ_BYTES):
-                response += data
-    except OSError, trio.BrokenResourceError:
+        with trio.fail_after(ROLE_TIMEOUT_S):  # A frozen broker accepts connections, but never responds.
+            async with await trio.open_tcp_stream(host.strip("[]"), int(port)) as stream:
+                await stream.send_all(b"GET /health/ready HTTP/1.1\r\nHost: dev\r\nConnection: close\r\n\r\n")
+                while data := await stream.receive_some(READ_BYTES):
+                    response += data
+    except OSError, trio.BrokenResourceError, trio.TooSlowError:
         return None
     head, _, body = response.partition(b"\r\n\r\n")
     if not head.startswith(b"HTTP/1.1 200"):

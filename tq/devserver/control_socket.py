@@ -18,6 +18,10 @@ from tq.errors import ConfigError
 RESPONSE_TIMEOUT_S: Final = 45.0  # A command waits for the node to exit or become ready.
 LINE_BYTES_MAX: Final = 1_000
 SUCCESS_PREFIX: Final = "done "
+NOT_RUNNING: Final = (
+    "cannot find a running `tq dev` cluster. Start one with `tq dev --nodes 3`, or pass the address of its first "
+    "broker in `--listen` or TQ_BROKERS."
+)
 
 
 def socket_name(port: str) -> str:
@@ -53,7 +57,7 @@ async def serve(port: str, handle_command: Callable[[str], Awaitable[str]], prin
                     pass  # The caller has disconnected.
 
 
-def send_command(ports: Sequence[str], line: str) -> str:
+def send_command(ports: Sequence[str], line: str, *, if_absent: str = NOT_RUNNING) -> str:
     """Send a command to the ``tq dev`` on one of these ports, and return its report. Raises ``ConfigError``."""
     for port in ports:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
@@ -72,7 +76,4 @@ def send_command(ports: Sequence[str], line: str) -> str:
             if response.startswith(SUCCESS_PREFIX):
                 return response.removeprefix(SUCCESS_PREFIX)
             raise ConfigError(response or "the running `tq dev` exited before it responded")
-    raise ConfigError(
-        "cannot find a running `tq dev` cluster. Start one with `tq dev --nodes 3`, or pass the address of its first "
-        "broker in `--listen` or TQ_BROKERS."
-    )
+    raise ConfigError(if_absent)

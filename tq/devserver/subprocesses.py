@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from subprocess import DEVNULL, PIPE, STDOUT
@@ -76,6 +77,10 @@ class Subprocess:
         if self._process is not None:
             await self._process.wait()
 
+    def send_signal(self, number: signal.Signals) -> None:
+        if self._process is not None:
+            self._process.send_signal(number)
+
     async def stop(self) -> None:
         """Send SIGTERM, then SIGKILL if necessary, and wait until the output has been forwarded."""
         process = self._process
@@ -83,6 +88,7 @@ class Subprocess:
             return
         self._is_stopping = True
         process.terminate()
+        process.send_signal(signal.SIGCONT)  # A frozen process cannot handle SIGTERM.
         with trio.move_on_after(STOP_TIMEOUT_S) as scope:
             await process.wait()
         if scope.cancelled_caught:

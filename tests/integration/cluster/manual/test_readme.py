@@ -46,7 +46,7 @@ def test_readme_examples_work(sandbox: Sandbox, dead_address: str) -> None:
             else:
                 reader.read((language, text))
     finally:
-        reader.close()  # The brokers run in their own sessions, and would outlive a killed `cluster.up`.
+        reader.close()
 
 
 def test_first_screen_shows_how_to_install_run_and_test() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import http.client
 import json
 import os
 import re
@@ -10,16 +11,15 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from threading import Event
 from time import perf_counter
-from types import SimpleNamespace
 
 import psutil
 import pytest
 
 from cluster import spec, up
-from cluster.up import Cluster, Node
 from tests.integration.cluster.processes import ROOT, find_free_ports, tq
 from tq import Client
 from tq.errors import ConfigError
@@ -29,13 +29,11 @@ SECONDS_MAX = 60.0
 
 @pytest.fixture
 def file(tmp_path: Path) -> Iterator[Path]:
-    """The path of a three-node cluster file. Processes that are still running after the test are killed."""
+    """The path of a three-node cluster file. The cluster is stopped after the test."""
     path = tmp_path / "three.toml"
     path.write_text(cluster_toml(find_free_ports(9)))
     yield path
-    cluster = Cluster(spec.read(path))
-    for managed in (*cluster.nodes, cluster.proxy):
-        managed.signal(signal.SIGKILL)
+    up.down(spec.read(path))
 
 
 def cluster_toml(ports: list[int]) -> str:
@@ -72,39 +70,51 @@ def eventually(description: str, condition: object) -> None:
         Event().wait(0.05)
 
 
-def read_nodes(file: Path) -> list[Node]:
-    return Cluster(spec.read(file)).nodes
+def find_nodes(file: Path) -> dict[str, psutil.Process]:
+    """Return the processes of the running brokers by node id."""
+    cluster = spec.read(file)
+    ids = {str(cluster.config(node.id)): node.id for node in cluster.nodes}
+    processes = psutil.process_iter(["cmdline"])
+    return {ids[word]: process for process in processes for word in process.info["cmdline"] or () if word in ids}
+
+
+def read_role(node: spec.NodeSpec) -> str | None:
+    with closing(http.client.HTTPConnection(node.metrics_listen, timeout=SECONDS_MAX)) as connection:
+        connection.request("GET", "/health/ready")
+        response = connection.getresponse()
+        return json.loads(response.read())["role"] if response.status == 200 else None
 
 
 def test_background_cluster_starts_recovers_and_stops(file: Path) -> None:
     """``up`` returns once there is a leader, a second ``up`` restarts a killed node, and ``--down`` stops all nodes."""
-    output = run_successfully("up", file, "--background")
-    cluster = Cluster(spec.read(file))
+    output, cluster = run_successfully("up", file, "--background"), spec.read(file)
     assert re.search(r"n\d is the leader", output)
-    assert cluster.spec.addresses in output
-    with Client(cluster.spec.addresses) as client:
+    assert cluster.addresses in output
+    with Client(cluster.addresses) as client:
         task = client.submit("echo", b"kept")
-    pids = {node.name: node.pid for node in cluster.nodes}
+    assert "already running" in run_successfully("up", file, "--background")
 
     assert "SIGKILL" in run_successfully("faults", file, "kill", "leader")
-    killed = next(node for node in cluster.nodes if node.pid is None)
-    second_output = run_successfully("up", file, "--background")
-    assert f"{killed.name} started" in second_output
-    assert second_output.count("already running") == 2
-    assert {node.name for node in cluster.nodes if node.pid == pids[node.name]} == set(pids) - {killed.name}
+    survivors = find_nodes(file)
+    (killed,) = {"n1", "n2", "n3"} - survivors.keys()
+    assert f"{killed} started" in run_successfully("up", file, "--background")
+    assert find_nodes(file).items() > survivors.items()
 
-    assert "paused" in run_successfully("faults", file, "pause", "n1")
-    assert psutil.Process(cluster.nodes[0].pid).status() == psutil.STATUS_STOPPED
-    assert "stopped n1, n2, n3" in run_successfully("up", file, "--down")  # This includes the paused node.
-    assert all(node.pid is None for node in cluster.nodes)
+    for action, is_stopped in (("pause", True), ("resume", False), ("pause", True)):
+        assert f"{action}d" in run_successfully("faults", file, action, "n1")
+        eventually(action, lambda wanted=is_stopped: (find_nodes(file)["n1"].status() == "stopped") == wanted)
+    assert "stopped all nodes" in run_successfully("up", file, "--down")
+    assert not find_nodes(file)
+    assert "SIGKILL" not in cluster.log.read_text()  # The paused node has shut down gracefully too.
     assert "no nodes are running" in run_successfully("up", file, "--down")
 
     run_successfully("up", file, "--background")
-    with Client(cluster.spec.addresses) as client:
+    with Client(cluster.addresses) as client:
         assert client.get(task.id).state == "pending"
 
 
-def test_foreground_follows_the_logs_until_ctrl_c(file: Path) -> None:
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_foreground_follows_the_logs_and_its_nodes_end_with_it(file: Path, number: signal.Signals) -> None:
     out = file.with_name("out.txt")
     with out.open("wb") as sink:
         shell = subprocess.Popen([sys.executable, "-m", "cluster.up", "--file", str(file)], cwd=ROOT, stdout=sink)
@@ -115,18 +125,17 @@ def test_foreground_follows_the_logs_until_ctrl_c(file: Path) -> None:
         assert "already running" in second.stderr
         assert "make cluster-down" in second.stderr
         run_successfully("faults", file, "kill", "n2")
-        eventually("the exit is reported", lambda: "cluster | n2 has exited" in out.read_text())
-        run_successfully("faults", file, "start", "n2")
-        eventually("the restart is reported", lambda: out.read_text().count("cluster | n2 is running again") == 1)
-        eventually("the restarted node is serving", lambda: read_nodes(file)[1].role() is not None)
-        shell.send_signal(signal.SIGINT)
-        assert shell.wait(SECONDS_MAX) == 0
+        assert "cluster | n2 was killed" in out.read_text()
+        assert "n2 started" in run_successfully("up", file, "--background")
+        assert read_role(spec.read(file).nodes[1]) is not None
+        shell.send_signal(number)
+        assert shell.wait(SECONDS_MAX) == (0 if number == signal.SIGINT else -number)
     finally:
         shell.kill()
-    assert all(node.pid is None for node in read_nodes(file))
+    eventually("all nodes exit", lambda: not find_nodes(file))
     lines = out.read_text().splitlines()
     assert all(re.match(r"(n[123]|cluster) \| ", line) for line in lines)
-    for node in ("n1", "n2", "n3"):  # Each node's final log line must be shown.
+    for node in ("n1", "n2", "n3") if number == signal.SIGINT else ():  # Each node's final log line must be shown.
         assert any(line.startswith(f"{node} | ") and "stopped" in line for line in lines), node
 
 
@@ -140,57 +149,69 @@ def test_port_in_use_is_reported_and_no_node_keeps_running(file: Path) -> None:
         assert "cannot start n3" in result.stderr
         assert "leader" not in result.stdout
         assert taken in result.stdout + result.stderr
-    assert all(node.pid is None for node in read_nodes(file))
+    assert not find_nodes(file)
+
+
+def test_node_that_exits_during_the_start_stops_the_others(file: Path) -> None:
+    (file.parent / "data").mkdir()
+    (file.parent / "data" / "n2").write_text("not a directory")
+    result = run("up", file, "--background")
+    assert result.returncode == 1
+    assert "n2 exited during startup" in result.stderr
+    assert "n2 | " in result.stderr
+    assert not find_nodes(file)
 
 
 def test_partitioned_leader_steps_down_and_rejoins(file: Path) -> None:
     run_successfully("up", file, "--background", "--links")
-    cluster = Cluster(spec.read(file))
-    leader = cluster.node("leader")
-    rest = [node for node in cluster.nodes if node is not leader]
-    run_successfully("faults", file, "cut", leader.name)
-    eventually("another node is the leader", lambda: "leader" in [node.role() for node in rest])
-    eventually("the old leader steps down", lambda: leader.role() is None)
-    with Client(",".join(node.spec.listen for node in rest)) as client:
+    output, nodes = run_successfully("faults", file, "cut", "leader"), spec.read(file).nodes
+    (leader,) = [node for node in nodes if node.id in output]
+    rest = [node for node in nodes if node is not leader]
+    eventually("another node is the leader", lambda: "leader" in map(read_role, rest))
+    eventually("the old leader steps down", lambda: read_role(leader) is None)
+    with Client(",".join(node.listen for node in rest)) as client:
         assert client.submit("echo", b"x").outcome == "created"
-    run_successfully("faults", file, "heal", leader.name)
-    eventually("the old leader is a follower", lambda: leader.role() == "follower")
+    run_successfully("faults", file, "heal", leader.id)
+    eventually("the old leader is a follower", lambda: read_role(leader) == "follower")
 
 
 def test_stopped_leader_transfers_leadership_first(file: Path) -> None:
     # On a busy machine, the fast profile's election timeout can expire during the transfer.
     file.write_text(file.read_text().replace('profile = "fast"', 'profile = "default"'))
     run_successfully("up", file, "--background")
-    cluster = Cluster(spec.read(file))
-    leader = cluster.node("leader")
-    with Client(cluster.spec.addresses) as client:
-        run_successfully("faults", file, "stop", leader.name)
+    cluster = spec.read(file)
+
+    def read_log(id: str) -> str:
+        return "\n".join(line for line in cluster.log.read_text().splitlines() if line.startswith(f"{id} | "))
+
+    with Client(cluster.addresses) as client:
+        leader = re.findall(r"n\d", run_successfully("faults", file, "stop", "leader"))[0]
         assert client.submit("echo", b"x").outcome == "created"
-    log = leader.log.read_text()
+    log = read_log(leader)
     transfer = re.search(r"transferring leadership .*to=(n\d)", log)
     assert transfer, log
     # The chosen node must win the very next term. Unrelated elections before or after the transfer do not matter.
     term = int(re.findall(r"became leader .*term=(\d+)", log)[-1])
-    successor_log = cluster.node(transfer.group(1)).log.read_text()
+    successor_log = read_log(transfer.group(1))
     assert re.search(rf"became leader .*term={term + 1}\b", successor_log), successor_log
     assert "stopped" in log[transfer.end() :]
 
 
 def test_invalid_fault_commands_are_reported(file: Path) -> None:
+    assert "make cluster" in run("faults", file, "kill", "n1").stderr
     run_successfully("up", file, "--background")
     assert "make cluster LINKS=1" in run("faults", file, "cut", "n1").stderr
-    assert "n9. The nodes are n1, n2, n3" in run("faults", file, "kill", "n9").stderr
+    assert "'n9'. The nodes are n1, n2, n3" in run("faults", file, "kill", "n9").stderr
     assert "already running" in run("faults", file, "start", "n1").stderr
     run_successfully("faults", file, "stop", "n1")
     assert "is not running" in run("faults", file, "pause", "n1").stderr
 
 
 def test_reused_pid_is_not_signalled(file: Path) -> None:
-    cluster = Cluster(spec.read(file))
-    cluster.spec.folder.mkdir()
-    (cluster.spec.folder / "n1.pid").write_text(f"{os.getpid()}\n")
-    assert cluster.nodes[0].pid is None
-    assert not cluster.nodes[0].signal(0)
+    cluster = spec.read(file)
+    cluster.folder.mkdir()
+    cluster.lock.write_text(f"{os.getpid()}\n")
+    assert "no nodes are running" in run_successfully("up", file, "--down")
 
 
 def test_any_node_reports_the_status_with_one_node_down(file: Path) -> None:
@@ -214,7 +235,7 @@ def test_any_node_reports_the_status_with_one_node_down(file: Path) -> None:
         ("folder = 'data'", "nodes must have"),
         ("folder = 'data'\nnode = 1", "unknown key node"),
         ("nodes = [{}]", "folder must be"),
-        ("folder = 'data'\nnodes = [{id = 'n1'}]", "exactly the keys id, listen"),
+        ("folder = 'data'\nnodes = [{id = 'n1'}, {id = 'n2'}]", "exactly the keys id, listen"),
         ("folder = [", "cannot read"),
     ],
 )
@@ -255,21 +276,3 @@ def test_cluster_ignores_the_identity_of_a_real_broker(file: Path, monkeypatch: 
     monkeypatch.setenv("TQ_CLUSTER__BOOTSTRAP", "false")
     run_successfully("up", file, "--background")
     assert not real.exists()
-
-
-def test_slow_start_has_no_time_limit_and_a_failure_shows_every_log(file: Path, monkeypatch, capsys) -> None:
-    cluster, pids, hours = Cluster(spec.read(file)), dict.fromkeys(["n1", "n2", "n3"], 1), [0]
-    cluster.spec.folder.mkdir()
-    for node in cluster.nodes:
-        node.log.write_text(f"line of {node.name}")
-    with monkeypatch.context() as patch:
-        patch.setattr(up, "time", SimpleNamespace(perf_counter=lambda: 3_600 * len(hours)))
-        patch.setattr(up, "pause", lambda: hours.append(0))
-        patch.setattr(Node, "pid", property(lambda node: pids[node.name]))
-        patch.setattr(Node, "role", lambda node: "leader" if len(hours) > 3 and node.name == "n2" else None)
-        assert cluster.wait_for_leader().name == "n2"
-        assert str(cluster.spec.folder) in capsys.readouterr().out
-        pids["n1"] = None
-        with pytest.raises(up.ClusterError) as caught:
-            cluster.wait_for_leader()
-    assert all(f"line of {name}" in str(caught.value) for name in pids)
