@@ -17,8 +17,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-import trio
-
 from cluster import spec
 from cluster.spec import ClusterSpec
 from cluster.supervisor import POLL_S, log_status, send_command, supervise

@@ -7,7 +7,6 @@ is measured from before a call until after its response.
 from __future__ import annotations
 
 import statistics
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -15,18 +14,14 @@ from pathlib import Path
 
 import attrs
 
-from tq import TaskSpec, limits
-from tq.bench import apply_cost as bench_apply_cost
-from tq.bench import capacity, failover, feature_costs, flow_control, host_info, many_tenants, steady_state
+from tq import limits
+from tq.bench import capacity, failover, feature_costs, host_info, steady_state
 from tq.bench.app_tasks import call
 from tq.bench.measurements import Measurement, summarize_latencies
-from tq.bench.null_listener import NullListener
-from tq.bench.preauth_load import KINDS
-from tq.bench.processes import TQ_COMMAND, Process, ProcessFailed, find_free_ports
+from tq.bench.processes import Process
 from tq.bench.tasks import MILLISECOND, NOOP, NOOP_THREAD, UNHANDLED
-from tq.bench.testbed import OVERTIME_SECONDS, BenchCluster, LoadResult
+from tq.bench.testbed import BenchCluster, LoadResult
 from tq.bench.tls_testbed import TlsBenchCluster, can_make_certificates
-from tq.system import RealClock
 
 WORKERS = 2
 SLOTS = 500
@@ -37,16 +32,9 @@ DRAIN_TASKS = 10_000
 DRAIN_SECONDS_MAX = 60.0
 SETTLE_SECONDS = 1.0
 TLS_LOAD_SECONDS_MAX = 2.0  # For each load of the TLS scenario.
-FLOOD_PER_SECOND = 1_000
-FLOOD_EXIT_SECONDS_MAX = 60.0
-FLOOD_STARTUP_SECONDS = 2.0  # Time for the flood generator to start.
-ALTERNATIONS = 3
-BROWSERS = 10
-BROWSED_QUEUES = 1_000
-BROWSERS_SECONDS_MAX = 10.0
-ONE_NODE_ONLY = ("apply", "features", "flood")
+ONE_NODE_ONLY = ("features",)
 """Scenarios whose results do not depend on the cluster size."""
-ON_REQUEST_ONLY = ("capacity", "limits", "tenants")
+ON_REQUEST_ONLY = ("capacity",)
 """Long scenarios, which run only if they are named."""
 SEPARATE_TABLES = ("features", "steady", *ON_REQUEST_ONLY)
 """Scenarios for which ``--output`` writes a separate table."""
@@ -64,7 +52,6 @@ class Scale:
         work_seconds: The duration of a load with workers (S5, S9, steady).
         retention: The settings that produce the steady state.
         feature_tasks: The number of tasks for each feature.
-        provider_seconds: How long the mock provider is called. Its limits apply per minute.
         kills: How often S7 kills the leader.
         offered_rates: The points of the capacity curve, in tasks per second.
     """
@@ -75,10 +62,8 @@ class Scale:
     backlog_tasks: int = BACKLOG_TASKS
     memory_backlogs: tuple[int, ...] = (0, 100_000, 1_000_000)
     drain_tasks: int = DRAIN_TASKS
-    apply_tasks: int = 20_000
     feature_tasks: int = 5_000
     idle_seconds: float = 10.0
-    provider_seconds: float = 180.0
     kills: int = 20
     offered_rates: tuple[int, ...] = capacity.RATES
     nodes: int = 1
@@ -97,10 +82,8 @@ QUICK = Scale(
     backlog_tasks=2_000,
     memory_backlogs=(0, 1_000),
     drain_tasks=1_000,
-    apply_tasks=500,
     feature_tasks=500,
     idle_seconds=0.5,
-    provider_seconds=2.0,
     kills=2,
     offered_rates=(250,),
     retention=steady_state.Retention(finished_keep_tasks=1_000, tombstone_keep_ms=200),
@@ -526,41 +509,10 @@ def measure_capacity(scale: Scale) -> Iterator[Measurement]:
     )
 
 
-def measure_apply(scale: Scale) -> Iterator[Measurement]:
-    """Measure the time per task that the state machine and the store take, without the broker, journal or network."""
-    with bench_apply_cost.open_stores() as stores:
-        figures = bench_apply_cost.measure_best(
-            bench_apply_cost.ApplyBenchmark(stores["lmdb"], RealClock().monotonic_s), scale.apply_tasks
-        )
-    note = " · ".join(f"{kind} {figure:.1f}" for kind, figure in figures.items())
-    # Opening the worker's session is not a cost per task.
-    total = sum(figure for kind, figure in figures.items() if kind != "session")
-    yield Measurement(
-        "apply", "State machine time per task (submit, claim and report)", total, "µs", None, "lower", note
-    )
-
-
 def measure_features(scale: Scale) -> Iterator[Measurement]:
     """Measure the leader's CPU time per task for each task feature."""
     for label, cost_us in feature_costs.measure_costs(scale.feature_tasks):
         yield Measurement("features", label, cost_us, "µs", None, "lower", is_headline=True)
-
-
-def measure_limits(scale: Scale) -> Iterator[Measurement]:
-    """Measure how named limits use a provider's capacity and keep priorities, and how full batches are."""
-    yield from flow_control.measure_provider(scale.nodes, scale.provider_seconds)
-    yield from flow_control.measure_priorities(scale.nodes, scale.drain_tasks)
-    yield from flow_control.measure_batches(scale.nodes, scale.drain_tasks)
-
-
-def measure_tenants(scale: Scale) -> Iterator[Measurement]:
-    """Measure the cost of a million tasks from 100,000 tenants that named limits block."""
-
-    def run_load(cluster: BenchCluster) -> tuple[float, float]:
-        run = run_end_to_end(cluster, attrs.evolve(scale, work_seconds=scale.seconds), NOOP)
-        return run.per_second, run.broker_us
-
-    return many_tenants.measure(scale.nodes, scale.backlog_tasks, scale.seconds, run_load)
 
 
 def measure_idle(scale: Scale) -> Iterator[Measurement]:
@@ -608,114 +560,6 @@ def measure_tls(scale: Scale) -> Iterator[Measurement]:
         )
 
 
-def measure_connection_flood(scale: Scale) -> Iterator[Measurement]:
-    """Measure an authenticated client's throughput while its broker is flooded with unauthenticated connections.
-
-    Generating the flood takes CPU time on the same machine, which would distort a comparison with an idle machine. The
-    baseline therefore sends the same flood to a listener that only accepts and closes connections. Runs against the
-    broker and that listener alternate, and their results are averaged.
-    """
-    prefix = "Batches of 100 during a connection flood"
-    if not can_make_certificates():
-        yield Measurement("flood", prefix, None, "/s", None, "higher", NO_CERTIFICATES)
-        return
-    count = int(FLOOD_PER_SECOND * scale.seconds)
-    with (
-        tempfile.TemporaryDirectory(prefix="tq-bench-") as folder,
-        TlsBenchCluster(1, Path(folder)) as cluster,
-        NullListener() as null_listener,
-    ):
-        for kind in KINDS:
-            flooded_runs, baseline_runs = [], []
-            for _ in range(ALTERNATIONS):
-                flooded_runs.append(_submit_during_flood(cluster, scale.seconds, kind, count, cluster.broker.address))
-                baseline_runs.append(_submit_during_flood(cluster, scale.seconds, kind, count, null_listener.address))
-            per_second, broker_us = map(statistics.mean, zip(*flooded_runs, strict=True))
-            baseline, baseline_us = map(statistics.mean, zip(*baseline_runs, strict=True))
-            flood_us_per_second = per_second * (broker_us - baseline_us)
-            flood_cpu_percent = 100 * flood_us_per_second / 1e6
-            yield Measurement(
-                "flood",
-                f"{prefix} ({count:,} connections, {kind})",
-                per_second,
-                "/s",
-                None,
-                "higher",
-                f"broker {broker_us:.1f} µs per task, baseline {baseline_us:.1f}; "
-                f"the flood uses {flood_cpu_percent:.0f} % of a core",
-                without=baseline,
-            )
-
-
-def measure_web_ui_load(scale: Scale) -> Iterator[Measurement]:
-    """Measure the end-to-end throughput that is lost to ten web UI users when there are a thousand queues.
-
-    Runs without and with the users alternate, so that changes in background load affect both equally.
-    """
-    seconds = min(scale.work_seconds, BROWSERS_SECONDS_MAX)
-    short_scale = attrs.evolve(scale, work_seconds=seconds)
-    with BenchCluster(scale.nodes) as cluster:
-        for start in range(0, scale.backlog_tasks, BROWSED_QUEUES):
-            cluster.client.submit_many(
-                [
-                    TaskSpec(UNHANDLED, b"x" * 100, f"queue-{n:04}")
-                    for n in range(min(BROWSED_QUEUES, scale.backlog_tasks - start))
-                ]
-            )
-        cluster.start_workers(WORKERS, SLOTS)
-        address = f"127.0.0.1:{find_free_ports(1)[0]}"
-        web_server = cluster.sandbox.process(
-            "web-ui", [*TQ_COMMAND, "web", "--brokers", cluster.addresses, "--listen", address]
-        )
-        web_server.start()
-        # Remember the Raft term, to count the elections that happen during the load.
-        term, page_summary = cluster.client.stats()["raft"]["term"], ""
-        baseline_rates: list[float] = []
-        rates_with_users: list[float] = []
-        for round_number in range(2 * ALTERNATIONS):
-            argv = [sys.executable, "-m", "tq.bench.web_ui_load", "--address", address]
-            argv += ["--count", str(BROWSERS), "--seconds", str(seconds + SETTLE_SECONDS)]
-            browsers = cluster.sandbox.process(f"web-users-{round_number}", argv)
-            has_users = round_number % 2 == 1
-            if has_users:
-                browsers.start()
-            rate = run_end_to_end(cluster, short_scale, NOOP).per_second
-            (rates_with_users if has_users else baseline_rates).append(rate)
-            if has_users:
-                if browsers.wait(seconds + OVERTIME_SECONDS):
-                    raise ProcessFailed(f"the web UI load generator failed\n{browsers.tail()}\n{web_server.tail()}")
-                page_summary = browsers.last_line()
-        elections = cluster.client.stats()["raft"]["term"] - term
-    baseline, with_browsers = statistics.mean(baseline_rates), statistics.mean(rates_with_users)
-    yield Measurement(
-        "browsers",
-        f"S5 throughput lost to {BROWSERS} web UI users",
-        100 * (1 - with_browsers / baseline),
-        "%",
-        None,
-        "lower",
-        f"{with_browsers:,.0f} tasks/s, baseline {baseline:,.0f}; {elections} elections; {page_summary}",
-    )
-
-
-def _submit_during_flood(
-    cluster: BenchCluster, seconds: float, kind: str, count: int, address: str
-) -> tuple[float, float]:
-    """Submit batches while ``count`` unauthenticated connections of one ``kind`` are opened to ``address``.
-
-    Return the tasks per second and the broker's CPU microseconds per task.
-    """
-    loads = cluster.prepare_load("many", seconds, batch=100, type=UNHANDLED)
-    argv = [sys.executable, "-m", "tq.bench.preauth_load", kind, "--address", address]
-    argv += ["--count", str(count), "--seconds", str(seconds + FLOOD_STARTUP_SECONDS)]
-    flood = cluster.sandbox.process("flood", argv)
-    flood.start()
-    result = run_submissions(cluster, "many", seconds, loads=loads)
-    if flood.wait(seconds + FLOOD_EXIT_SECONDS_MAX):
-        raise ProcessFailed(f"the connection flood generator failed\n{flood.tail()}")
-    return result
-
-
 def run_submissions(
     cluster: BenchCluster, kind: str, seconds: float, batch: int = 1, loads: Sequence[Process] | None = None
 ) -> tuple[float, float]:
@@ -750,12 +594,7 @@ SCENARIOS: dict[str, Scenario] = {
     "S9": measure_backlog,
     "steady": measure_steady_state,
     "tls": measure_tls,
-    "flood": measure_connection_flood,
-    "browsers": measure_web_ui_load,
-    "apply": measure_apply,
     "features": measure_features,
     "idle": measure_idle,
     "capacity": measure_capacity,
-    "limits": measure_limits,
-    "tenants": measure_tenants,
 }

@@ -1,6 +1,6 @@
 """The accounts of the mock provider, on which the results of the ``limits`` scenario depend."""
 
-from tq.bench.mock_provider import REQUESTS_PER_WINDOW, TOKENS_PER_WINDOW, Provider
+from tests.tools.bench.mock_provider import REQUESTS_PER_WINDOW, TOKENS_PER_WINDOW, Provider
 
 
 def test_call_beyond_the_tokens_waits_until_enough_have_left_the_window():

@@ -10,7 +10,9 @@ from pathlib import Path
 import attrs
 import pytest
 
-from tq.bench import apply_cost, scenarios
+from tests.tools.bench import apply_cost
+from tests.tools.bench.scenarios import SCENARIOS as INTERNAL_SCENARIOS
+from tq.bench import scenarios
 from tq.bench.scenarios import FULL, QUICK, SCENARIOS, sum_rates
 from tq.bench.testbed import LoadResult
 from tq.system import RealClock
@@ -20,11 +22,11 @@ PAGE = Path(__file__).resolve().parents[3] / "docs" / "internals" / "benchmarks.
 
 def test_every_scenario_is_documented() -> None:
     rows = re.findall(r"^\| (\w.*?) \|", PAGE.read_text("utf-8"), re.M)
-    assert set(SCENARIOS) <= {name for row in rows for name in row.split(", ")}
+    assert {*SCENARIOS, *INTERNAL_SCENARIOS} <= {name for row in rows for name in row.split(", ")}
 
 
 def test_every_scenario_has_a_docstring() -> None:
-    assert all(inspect.getdoc(scenario) for scenario in SCENARIOS.values())
+    assert all(inspect.getdoc(scenario) for scenario in (SCENARIOS | INTERNAL_SCENARIOS).values())
 
 
 def test_failover_is_skipped_on_a_single_node() -> None:
@@ -83,7 +85,7 @@ def test_apply_measures_three_kinds_of_entries_on_each_store() -> None:
 
 @pytest.mark.parametrize("scenario", ["apply"])
 def test_apply_scenario_yields_a_measurement(scenario: str) -> None:
-    (line,) = SCENARIOS[scenario](QUICK)
+    (line,) = INTERNAL_SCENARIOS[scenario](QUICK)
     assert line.scenario == scenario
     assert line.value is not None
     assert line.value > 0

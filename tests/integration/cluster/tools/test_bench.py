@@ -12,10 +12,17 @@ from pathlib import Path
 import attrs
 import pytest
 
-from tq.bench import capacity, failover, flow_control, many_tenants, scenarios, steady_state
+from tests.tools.bench import ROOT, flow_control, many_tenants
+from tests.tools.bench import scenarios as internal_scenarios
+from tq.bench import capacity, failover, scenarios, steady_state
 from tq.bench.processes import TQ_COMMAND
 
 TINY = attrs.evolve(scenarios.QUICK, samples=5, drain_tasks=300)
+
+
+@pytest.fixture(autouse=True)
+def _importable_tools(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
 
 
 def test_bench_command_prints_one_json_document() -> None:
@@ -92,16 +99,16 @@ def test_tls_benchmark() -> None:
 
 
 def test_connection_flood_benchmark(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scenarios, "KINDS", ["guessed keys"])
-    monkeypatch.setattr(scenarios, "ALTERNATIONS", 1)
-    (line,) = scenarios.measure_connection_flood(TINY)
+    monkeypatch.setattr(internal_scenarios, "KINDS", ["guessed keys"])
+    monkeypatch.setattr(internal_scenarios, "ALTERNATIONS", 1)
+    (line,) = internal_scenarios.measure_connection_flood(TINY)
     assert line.value
     assert line.without
 
 
 def test_web_ui_load_benchmark(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scenarios, "ALTERNATIONS", 1)
-    (line,) = scenarios.measure_web_ui_load(attrs.evolve(TINY, work_seconds=1.0))
+    monkeypatch.setattr(internal_scenarios, "ALTERNATIONS", 1)
+    (line,) = internal_scenarios.measure_web_ui_load(attrs.evolve(TINY, work_seconds=1.0))
     assert "; 0 elections; " in line.note
     assert "pages" in line.note
 

@@ -13,8 +13,8 @@ import threading
 import time
 from typing import Final, Self
 
+from tests.tools.bench.preauth_load import raise_descriptor_limit
 from tq import limits
-from tq.bench.preauth_load import raise_descriptor_limit
 
 POLL_S: Final = 0.05
 RECEIVE_BYTES: Final = 4_096

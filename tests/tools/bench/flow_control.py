@@ -13,10 +13,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from tests.tools.bench import limited_tasks, mock_provider
+from tests.tools.bench.mock_provider import TOKENS_PER_WINDOW, WINDOW_SECONDS
 from tq import Priority, Task
-from tq.bench import limited_tasks, mock_provider
 from tq.bench.measurements import Measurement
-from tq.bench.mock_provider import TOKENS_PER_WINDOW, WINDOW_SECONDS
 from tq.bench.processes import ProcessFailed
 from tq.bench.testbed import DEFAULT_QUEUE, BenchCluster
 

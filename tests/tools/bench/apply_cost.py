@@ -1,4 +1,4 @@
-"""Measures the state machine's time per task on each store: ``python -m tq.bench.apply_cost [TASKS]``.
+"""Measures the state machine's time per task on each store: ``python -m tests.tools.bench.apply_cost [TASKS]``.
 
 The target for submit, claim and report together is 20 µs on LMDB. Each figure is the best of several rounds, because
 background load can only add time. ``--profile`` profiles one round on LMDB.

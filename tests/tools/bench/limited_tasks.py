@@ -1,4 +1,4 @@
-"""The tasks of the ``limits`` scenario: ``tq worker tq.bench.limited_tasks``."""
+"""The tasks of the ``limits`` scenario: ``tq worker tests.tools.bench.limited_tasks``."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
+from tests.tools.bench.mock_provider import REQUESTS_PER_WINDOW, TOKENS_PER_WINDOW
 from tq import App, Snooze, step
-from tq.bench.mock_provider import REQUESTS_PER_WINDOW, TOKENS_PER_WINDOW
 
 DECLARED_PERCENT: Final = 95
 CALL_SECONDS: Final = 0.5

@@ -112,7 +112,7 @@ def raise_descriptor_limit() -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m tq.bench.preauth_load")
+    parser = argparse.ArgumentParser(prog="python -m tests.tools.bench.preauth_load")
     parser.add_argument("kind", choices=KINDS)
     parser.add_argument("--address", required=True)
     parser.add_argument("--count", type=int, required=True)
