@@ -92,7 +92,7 @@ def test_nodes_option_is_passed_to_scenarios(monkeypatch: pytest.MonkeyPatch) ->
         seen.append(scale.nodes)
         return fast(scale)
 
-    monkeypatch.setattr(run, "SCENARIOS", {"look": probe, "apply": broken})
+    monkeypatch.setattr(run, "SCENARIOS", {"look": probe, "features": broken})
     assert run.main(["--nodes", "3", "--quick"]) == 0
     assert run.main(["--nodes", "2"]) == 2
     assert seen == [3]
