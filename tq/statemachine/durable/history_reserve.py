@@ -20,17 +20,20 @@ UNSTORED_HISTORY_ERROR: Final = "tq.worker.steps.writing.MemoryLost"
 
 def has_room(ctx: ApplyContext, task: Task, record_count: int, size_bytes: int, undo_count: int) -> bool:
     """Return whether the task's step log may grow to this size."""
-
-    def fits(reserves: int) -> bool:
-        return (
-            record_count <= limits.STEP_LOG_ROWS_MAX + reserves * limits.RESERVE_ROWS
-            and size_bytes <= limits.STEP_LOG_BYTES_MAX + reserves * limits.RESERVE_BYTES
-            and undo_count <= limits.UNDOS_MAX + reserves * limits.RESERVE_UNDOS
-        )
-
+    if (
+        record_count <= limits.STEP_LOG_ROWS_MAX
+        and size_bytes <= limits.STEP_LOG_BYTES_MAX
+        and undo_count <= limits.UNDOS_MAX
+    ):
+        return True
     if ctx.state_format < replay_only.HISTORY_RESERVE_FORMAT:
-        return fits(0)
-    return fits(0) or fits(_count_reserves(ctx, task))
+        return False
+    reserves = _count_reserves(ctx, task)
+    return (
+        record_count <= limits.STEP_LOG_ROWS_MAX + reserves * limits.RESERVE_ROWS
+        and size_bytes <= limits.STEP_LOG_BYTES_MAX + reserves * limits.RESERVE_BYTES
+        and undo_count <= limits.UNDOS_MAX + reserves * limits.RESERVE_UNDOS
+    )
 
 
 def _count_reserves(ctx: ApplyContext, task: Task) -> int:

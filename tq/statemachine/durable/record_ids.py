@@ -44,5 +44,5 @@ def read_ids(record: bytes, log_format: int) -> list[bytes]:
 
 def estimate_count(record: bytes) -> int:
     """Return about how many IDs ``read_ids`` finds in a long record, without decoding it. A short record gives 0."""
-    count = len(record) // limits.ID_BYTES if record[1:2] == bytes([_TASKS_KIND]) else 0
-    return min(count, IDS_MAX) if count > SHORT_IDS_MAX else 0
+    count = len(record) // limits.ID_BYTES
+    return min(count, IDS_MAX) if count > SHORT_IDS_MAX and record[1] == _TASKS_KIND else 0

@@ -143,7 +143,12 @@ _PAGE_ROWS: Final = 4  # Small, because each row can be large.
 RECORD_COST_BYTES: Final = 4 * limits.KIB
 _APPLIED: Final = int(ReportOutcome.APPLIED)
 _ALREADY: Final = int(ReportOutcome.ALREADY)
+_NOTE: Final = bytes([step_record.Kind.PASSED])
+_TASKS: Final = bytes([step_record.Kind.TASKS])
+_SIGNAL: Final = bytes([signal_record.SIGNAL_KIND])
 _EMPTY_HEADER: Final = Header()
+_NOT_UNDONE: Final = _EMPTY_HEADER[3:7]  # From ``undo_ms`` to ``successor``.
+_NOT_HANDED_OVER: Final = _EMPTY_HEADER[10:]
 TIME_BYTES: Final = 8  # The log time that precedes each record.
 _PLACEHOLDER_ID: Final = bytes(limits.ID_BYTES)  # Stands in for the previous undo during validation.
 
@@ -165,20 +170,24 @@ def append_steps(ctx: ApplyContext, command: StepsAppend) -> list[Any] | TqError
         return error
     statuses: list[ReportStatus] = []
     for (id, fence), group in groupby(items, itemgetter(0, 1)):
-        statuses += _append_for_attempt(ctx, id, fence, [item[2:] for item in group])
+        statuses += _append_for_attempt(ctx, id, fence, group)
     return [ctx.time_ms, statuses]
 
 
-def _append_for_attempt(ctx: ApplyContext, id: bytes, fence: int, rows: list[list[Any]]) -> list[ReportStatus]:
+def _append_for_attempt(ctx: ApplyContext, id: bytes, fence: int, rows: Iterable[list[Any]]) -> list[ReportStatus]:
     """Append records to the step log of task ``id``. All are STALE unless ``fence`` belongs to its running attempt."""
     task = t.read_task(ctx.txn, id)
     if task is None or task.state is not State.RUNNING or task.fence != fence:
         return [stale_status(None if task is None else task.state) for _row in rows]
     header = stored_header = read_header(ctx.txn, task)
-    statuses = []
-    for row in rows:
-        status, header = _append_step(ctx, task, header, *row)
+    statuses, may_be_paused = [], False
+    for _id, _fence, number, record, undo, has_progressed in rows:
+        was_durable = header.is_durable
+        status, header = _append_step(ctx, task, header, number, record, undo, has_progressed)
         statuses.append(status)
+        may_be_paused |= was_durable and status == _APPLIED
+    if may_be_paused:  # A new record shows that the task has got past any divergence that had paused it.
+        pause_record.clear(ctx, task)
     if header is not stored_header:
         write_header(ctx.txn, id, header)
     return statuses
@@ -207,7 +216,8 @@ def _append_step(
     grown = _add_record(ctx, id, header, record, undo)
     if not history_reserve.has_room(ctx, task, *grown.counted_size, grown.undo_count):
         return Rejection(ReportOutcome.FULL).encode(), header
-    value = None if ctx.format < replay_only.VALUES_FORMAT else value_record.find_write(record)
+    kind = record[1:2]  # The parsers check the kind too, but most records need none of them.
+    value = None if kind != _NOTE or ctx.format < replay_only.VALUES_FORMAT else value_record.find_write(record)
     if value is not None and (status := values.write(ctx, task, value)).__class__ is list:
         return status, header
     txn.put(Table.HISTORY, keys.step_log_row(id, number), keys.pack_u64(ctx.time_ms) + record)
@@ -219,11 +229,8 @@ def _append_step(
     is_durable = header.is_durable or (False if ctx.format < replay_only.DURABLE_FORMAT else is_durable_row(record))
     if header.handovers and task.session in ctx.fallbacks.workers:
         grown = grown._replace(handovers=1, route=header.route, may_return=True)
-    # The new step shows that the task has got past any divergence that had paused it.
-    if header.is_durable:
-        pause_record.clear(ctx, task)
     # If the record says that the task received a signal, remove that signal from the task's unread ones (its mailbox).
-    received_signal = signal_record.find_receipt(record) if is_durable else None
+    received_signal = signal_record.find_receipt(record) if kind == _SIGNAL and is_durable else None
     if received_signal is not None:
         mailbox.remove(txn, id, *received_signal)
     if has_progressed:
@@ -232,9 +239,10 @@ def _append_step(
     if has_progressed or not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         task.flags |= t.HAS_CHECKPOINT_OR_STEPS
         txn.put(Table.TASKS, id, task.pack())
-    references.add(ctx, id, record)  # This retains the tasks that the record names, because a replay may read them.
     is_old_format = ctx.state_format < replay_only.CLEANUP_FORMAT
-    if is_durable and not is_old_format:
+    if kind == _TASKS:  # Retain the tasks that the record names, because a replay may read them.
+        references.add(ctx, id, record)
+    elif kind == _NOTE and is_durable and not is_old_format:
         awaited_children.add(txn, id, number, record)
     return _APPLIED, grown if is_durable == grown.is_durable else grown._replace(is_durable=is_durable)
 
@@ -247,14 +255,10 @@ def _add_record(ctx: ApplyContext, id: bytes, header: Header, record: bytes, und
     if starts is None and is_full and ctx.state_format >= START_RECORDS_FORMAT:
         ctx.read_bytes += header.size_bytes
         starts = count_start_records(ctx.txn, id)
-    return Header(
-        record_count,
-        size_bytes,
-        header.undo_count + (undo is not None),
-        is_durable=header.is_durable,
-        held_until_ms=header.held_until_ms,
-        starts=None if starts is None else starts.add(record),
-    )
+    counts = record_count, size_bytes, header.undo_count + (undo is not None)
+    later = header.is_durable, header.held_until_ms, None if starts is None else starts.add(record)
+    # Every record takes this path, and calling the class with keywords is several times slower.
+    return tuple.__new__(Header, counts + _NOT_UNDONE + later + _NOT_HANDED_OVER)
 
 
 def count_start_records(txn: ReadTxn, id: bytes) -> StartRecords:
