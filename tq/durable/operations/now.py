@@ -19,7 +19,7 @@ from decimal import Decimal
 from functools import partial
 from itertools import islice
 from pathlib import PurePath
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, Final
 from uuid import UUID
 
@@ -187,11 +187,18 @@ _VALUE_TYPES: Final = (str, int, float, bytes, enum.Enum, UUID, Decimal, date, P
 
 def identify_thread(caller: FrameType) -> bytes:
     """Return a hash of the application's calls that have led to the frame ``caller``."""
+    frames = [frame for frame in frames_from(caller) if is_application_module(module_of(frame))]
     parts: list[object] = []
-    for frame in frames_from(caller):
-        if is_application_module(module_of(frame)):
-            parts += [frame.f_code.co_name, *[list(_iter_values(value)) for value in inputs_of(frame)]]
+    for frame in frames:
+        inputs = inputs_of(frame)
+        if frame is frames[-1] and _takes_only_one_argument(frame.f_code) and type(inputs[-1]) is list:
+            inputs[-1] = tuple(inputs[-1][:PARTS_MAX])  # The thread works on a chunk of items.
+        parts += [frame.f_code.co_name, *[list(_iter_values(value)) for value in inputs]]
     return digest(repr(parts).encode(errors="replace"))
+
+
+def _takes_only_one_argument(code: CodeType) -> bool:
+    return code.co_argcount + code.co_kwonlyargcount == 1 + (code.co_varnames[:1] == ("self",))
 
 
 def _iter_values(argument: Any) -> Iterator[object]:

@@ -25,8 +25,9 @@ from tq.durable.operations.fingerprints import (
     history_keys,
     seal,
 )
-from tq.durable.operations.keys import digest
+from tq.durable.operations.keys import digest, occurrence_key
 from tq.durable.operations.operation import DurableOperation
+from tq.durable.operations.pauses import pause_at_changed_value
 from tq.durable.operations.step_arguments import SCALARS, StepArguments, describe_change, pause_if_unfixed
 from tq.durable.operations.undo import RESOURCE_ADVICE, unfit_arguments_error
 from tq.durable.operations.wrong_calls import check_not_skipped
@@ -35,7 +36,7 @@ from tq.durable.replay.branches import PREVIOUS_STEP_KEY, Branch, current_branch
 from tq.durable.replay.step_log import StepLog, ambiguous_owner_error
 from tq.durable.replay.warnings import warn_shared_method
 from tq.errors import InvalidRequest
-from tq.model.step_record import KIND_OFFSET, Kind
+from tq.model.step_record import READING_NAME, Kind
 from tq.serialization.codecs import Hints, JsonCodec
 from tq.serialization.coercion import call_coercing
 from tq.serialization.custom_codecs import encrypts
@@ -123,7 +124,26 @@ class StepCall(DurableOperation):
     def begin(self, *, is_step: bool = True) -> Effects[bool]:
         if self.kind is Kind.CUT:  # The wait for the cancellation never reaches `replay`.
             self._pause_if_unfixed(self.record.changed_argument)
+        if self._has_exchanged_reading():
+            problem = (
+                f"a thread that calls step `{self.name}` has received another thread's `now()` in a replay, because "
+                "tq cannot tell the threads apart. Pass each item to its thread's function as an argument, or read "
+                "the clock in a step that takes the item. If the times are interchangeable, continue with `skip`"
+            )
+            pause_at_changed_value(self.step_log, digest(b"exchanged readings"), self.name, problem)
         return super().begin(is_step=is_step)
+
+    def _has_exchanged_reading(self) -> bool:
+        """Return whether this thread has just received another time than the thread that first made this call."""
+        if self.entry is None or self.entry.first_record.after == self.after or self._branch.task is not None:
+            return False
+        matcher = self._sequencer.matcher
+        # Equal calls differ only in their order, so their records do not identify a thread either.
+        is_unique = self.key == self._first_key and matcher.find(occurrence_key(self.key, 1)) is None
+        if not is_unique or self.step_log.is_main_branch() or not self.step_log.history.is_strict:
+            return False
+        readings = [matcher.find(key) for key in (self.entry.first_record.after, self.after)]
+        return len({entry.step.result for entry in readings if entry and entry.step.name == READING_NAME} - {None}) == 2
 
     def replay(self) -> Any:
         self._pause_if_unfixed(self.record.changed_argument)

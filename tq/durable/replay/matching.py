@@ -140,6 +140,10 @@ class Matcher:
             self.abandoned.pop(key, None)
         return entry
 
+    def find(self, key: bytes) -> Entry | None:
+        """Return the entry with this key without matching it, or None."""
+        return self._entries.get(key)
+
     def is_taken(self, key: bytes) -> bool:
         return key in self._matched
 

@@ -23,7 +23,7 @@ import pytest
 from tests.unit.app.durable.deployment import Deployment
 from tq import App, Conflict, Retry, WaitTimeout, now, resource, sleep, step
 from tq.model import step_record
-from tq.model.divergence import Cause
+from tq.model.divergence import Action, Cause
 from tq.testing import memory_broker
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
@@ -491,7 +491,9 @@ def test_pause_lets_sibling_steps_finish(mistake, runtime):
     assert shop.effects == ["charge", "upload"]
 
 
-@pytest.mark.parametrize("wrap", [int, str, lambda item: {"id": item}, lambda item: (item, object())])
+@pytest.mark.parametrize(
+    "wrap", [int, str, lambda item: {"id": item}, lambda item: (item, object()), lambda item: [item, 7]]
+)
 def test_threads_receive_their_own_readings_in_any_order(wrap: Any) -> None:
     rig, items = Deployment(), [0, 1]
 
@@ -509,6 +511,55 @@ def test_threads_receive_their_own_readings_in_any_order(wrap: Any) -> None:
     first = rig.completes(job)
     assert first[0] < first[1]
     assert rig.completes(job) == first
+
+
+def run_queue_workers(rig: Deployment, items: list[int], is_ticking: bool, call: Any) -> dict[str, datetime]:
+    """Run identical threads, each of which takes the next item, reads the clock and calls a step."""
+    pending, started = items.copy(), []
+
+    def tick() -> None:
+        rig.now += 1_000 * is_ticking
+
+    def take_item() -> None:
+        item = pending.pop()
+        tick()
+        started.append((str(item), now()))
+        call(item)
+
+    with ThreadPoolExecutor(1) as pool:
+        for _ in items:
+            pool.submit(copy_context().run, take_item).result()
+    return dict(started)
+
+
+@step
+def process_item(item: int) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("is_reordered", "is_ticking", "call", "pauses"),
+    [
+        (True, True, process_item, True),
+        (False, True, process_item, False),
+        (True, False, process_item, False),  # The times are equal.
+        (True, True, lambda _item: process_item(0), False),  # No record depends on the item.
+    ],
+)
+def test_exchanged_readings_pause_the_task(is_reordered: bool, is_ticking: bool, call: Any, pauses: bool) -> None:
+    rig, items = Deployment(), [0, 1]
+
+    def job() -> dict[str, datetime]:
+        return run_queue_workers(rig, items, is_ticking, call)
+
+    rig.now = 1_000
+    rig.completes(job)
+    if is_reordered:
+        items.reverse()
+    if pauses:
+        divergence = rig.pauses(job)
+        assert divergence.cause == Cause.CHANGED_VALUE
+        rig.resolve(Action.SKIP, divergence)
+    rig.completes(job)
 
 
 # ---- Reasons to compensate ---------------------------------------------------------------------------
