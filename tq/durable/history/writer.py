@@ -28,7 +28,7 @@ from tq.util.interrupt_safe import new_lock
 from tq.verdicts import Fatal, Stopped
 
 BATCH_BYTES: Final = limits.MIB
-BATCH_ROWS: Final = 20
+BATCH_ROWS: Final = 40  # With the rows of other tasks, a request has at most `limits.BATCH_TASKS_MAX`.
 JOINING_BYTES_MAX: Final = 64 * limits.KIB  # A larger record waits for the next batch.
 Condition = Callable[[], bool]
 

@@ -87,6 +87,8 @@ class DurableOperation(Call):
     has_start_record = False
     decodes_signal = False
     """Whether the readings of ``now()`` during the operation belong to a signal, so that a replay repeats them."""
+    child_ids: list[str] | None = None
+    """The IDs that a submission has derived from its key, which no longer changes after ``begin``."""
     _is_matched = False
     _key_choice: KeyChoice | None = None
     _started_ms: int | None = None

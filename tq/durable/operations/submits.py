@@ -45,6 +45,7 @@ from tq.durable.operations.effects import despite_cancellation
 from tq.durable.operations.fingerprints import Fingerprint, Fingerprinter, fingerprint_nodes, history_keys
 from tq.durable.operations.interfaces import AnyWorkflow, HandleInterface, WorkflowInterface
 from tq.durable.operations.keys import digest, submit_key
+from tq.durable.operations.merged_submits import submit_merged
 from tq.durable.operations.operation import DurableOperation
 from tq.durable.operations.pauses import pause_at
 from tq.durable.operations.submit_records import as_parent, note_submission, pack_duplicates, read_outcomes
@@ -79,6 +80,7 @@ def create_operation(
 
 def store_start(operation: DurableOperation) -> Effects[None]:
     """Store the start of a submission and all earlier records. Raises if the run has been stopped meanwhile."""
+    operation.step_log.record_children()
     operation.record_starting()
     yield Effect(partial(_flush_blocking, operation), operation.step_log.writer.aflush)
     operation.step_log.check_open()
@@ -313,15 +315,10 @@ def submit_and_record[H: HandleInterface](
     With ``is_awaited``, the record also starts a wait for the workflow, which times out after ``timeout_ms``.
     """
     ids = _derive_ids(operation, workflow)
-    if workflow.nodes is operation.context.side_state.returned_nodes:
-        operation.needs_start_record = False  # The workflow starts only with the attempt's report.
-    yield from store_start(operation)
-    # If the broker reports a conflict, `_was_submitted_before` decides whether an earlier run caused it.
-    send = _send_workflow(workflow, ids, by, partial(_was_submitted_before, workflow, ids))
-    send = as_parent(operation.context, send)
+    is_returned = workflow.nodes is operation.context.side_state.returned_nodes
 
     def record(outcomes: list[Submitted]) -> None:
-        if workflow.nodes is operation.context.side_state.returned_nodes:
+        if is_returned:
             return  # The workflow has not started, and will not unless this attempt's report commits it.
         if is_awaited:  # A wait needs only the ID that it waits for.
             awaited = [outcomes[workflow.last].raw_id]
@@ -331,6 +328,16 @@ def submit_and_record[H: HandleInterface](
                 outcomes[index] = credit_own(outcomes[index], to_bytes("id", _derive_id(operation, index)))
             _record_outcomes(operation, _handle_outcomes(workflow, outcomes))
 
+    if is_returned:
+        operation.needs_start_record = False  # The workflow starts only with the attempt's report.
+    may_merge = len(ids) == 1 and by is None and not is_returned and not _is_owned_promise(workflow)
+    if may_merge and (accepted := (yield from submit_merged(operation, workflow, ids))) is not None:
+        record(outcomes := [accepted])
+        return workflow.handle_for(outcomes)
+    yield from store_start(operation)
+    # If the broker reports a conflict, `_was_submitted_before` decides whether an earlier run caused it.
+    send = _send_workflow(workflow, ids, by, partial(_was_submitted_before, workflow, ids))
+    send = as_parent(operation.context, send)
     try:
         outcomes = yield send
     except BaseException as error:
@@ -501,14 +508,18 @@ def owned_ids(operation: DurableOperation, workflow: AnyWorkflow) -> list[bytes]
 
 
 def record_for_cleanup(operation: DurableOperation, workflow: AnyWorkflow) -> None:
-    """Record a workflow that the task is about to submit and await, if the task has ``wait_for_cleanup``."""
+    """Have the next submission record a workflow that the task will await, if the task has ``wait_for_cleanup``."""
     if operation.step_log.children is not None:
-        operation.step_log.children.record(_owned_parts(operation, workflow))
+        parts = _owned_parts(operation, workflow)
+        with operation.step_log.writer.lock:
+            operation.step_log.children.defer(parts)
 
 
 def _owned_parts(operation: DurableOperation, workflow: AnyWorkflow) -> list[bytes]:
     """Return ``owned_ids``, preceded by the earlier parts of a chain, which can outlive its last task."""
     last = owned_ids(operation, workflow)
+    if len(workflow.nodes) == 1:
+        return last
     earlier = [index for index in _handle_indexes(workflow)[1:] if workflow.nodes[index].role is Role.STEP]
     return [*[to_bytes("id", _derive_id(operation, index)) for index in earlier], *last] if last else []
 
@@ -534,7 +545,11 @@ def _handle_indexes(workflow: AnyWorkflow) -> list[int]:
 
 def _derive_ids(operation: DurableOperation, workflow: AnyWorkflow) -> list[str]:
     """Return an ID for each task and group of a workflow, computed so that every replay gets the same IDs."""
-    return [node.explicit_id or _derive_id(operation, index) for index, node in enumerate(workflow.nodes)]
+    if operation.child_ids is None:
+        operation.child_ids = [
+            node.explicit_id or _derive_id(operation, index) for index, node in enumerate(workflow.nodes)
+        ]
+    return operation.child_ids.copy()
 
 
 def _derive_id(operation: DurableOperation, index: int) -> str:

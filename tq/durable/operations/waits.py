@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from itertools import count
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from tq import limits
 from tq.calls.effects import Effects, client_call
@@ -45,13 +45,14 @@ from tq.durable.replay.step_log import StepLog
 from tq.durable.replay.suspension import ActiveWait
 from tq.errors import BrokerUnavailable, NotFound, TqError, WaitTimeout
 from tq.model import step_record
-from tq.model.enums import PART_HISTORY
+from tq.model.enums import PART_HISTORY, PART_RESULT
 from tq.util.event_loop import current_loop_library
 from tq.util.seconds import Seconds
 
 POLL_MS_MIN: Final = 25
 POLL_MS_MAX: Final = 1_000
 SCAN_MS_MIN: Final = 5  # The shortest pause between two reads of all sources.
+KEPT_TASKS_MIN: Final = 16  # The broker keeps at least this many awaited IDs between scans. Fewer are sent each time.
 SOURCES_PER_SCAN_MS: Final = 20  # That pause grows with the number of sources, which bounds the cost per second.
 
 
@@ -120,6 +121,18 @@ class _Wait:
         self.active.ids.update({task.id: task.is_own for task in self.sources if isinstance(task, TaskSource)})
 
 
+class _KeptWatch(NamedTuple):
+    """The awaited tasks of one app, which the broker keeps between scans. A scan then costs only what has finished.
+
+    Attributes:
+        sources: The wait and the index of each source, by its task's ID.
+    """
+
+    app: AppInterface
+    watch: Watch
+    sources: dict[bytes, list[tuple[_Wait, int]]]
+
+
 class _Watcher:
     """The durable waits of one event loop or thread. Only that thread uses it."""
 
@@ -138,6 +151,8 @@ class _Watcher:
         # Whether ``_polling_wait`` is in a request that the broker holds open.
         self._is_long_polling = False
         self._can_scans_wait = False  # The last scan found only sources that one long poll can await.
+        self._has_new_sources = False  # A wait has added sources since the last scan began.
+        self._kept: _KeptWatch | None = None  # It covers all pending sources. A scan removes it while it uses it.
         self._has_just_checked = False  # The previous polling round got a response from the broker.
         self._is_offline = False  # The last request failed with a retryable error.
         self._checked_through_ms = 0  # Every source that was ready by this log time has been found.
@@ -153,6 +168,7 @@ class _Watcher:
         self._order[wait] = next(self._numbers)
         if wait.sources:
             self._waits_with_pending_sources[wait] = self._unchecked_waits[wait] = None
+            self._has_new_sources, self._kept = True, None
         if wait.active.until_ms is not None:
             is_deadline, unused_index = True, 0
             heapq.heappush(
@@ -172,9 +188,13 @@ class _Watcher:
             self._ending_wait = None
         if self._polling_wait is wait:
             self._polling_wait, self._is_long_polling = None, False
-        # The remaining waits are all asleep, so wake the newest one to take over the polling.
+        # The remaining waits are all asleep, so wake one to take over the polling. A ready one can then end itself.
         if self._waits and self._polling_wait is None and self._ending_wait is None:
-            next(reversed(self._waits)).alarm.ring()
+            successor = next(reversed(self._waits))
+            if self._earliest_ms() is not None:
+                _time_ms, is_deadline, _order, _index, earliest = self._end_candidates[0]
+                successor = successor if is_deadline else earliest
+            successor.alarm.ring()
 
     def wait_until_next(self, wait: _Wait) -> Effects[None]:
         """Return when it is the turn of ``wait`` to end, because waits end one at a time.
@@ -243,7 +263,7 @@ class _Watcher:
     def _earliest_ms(self) -> int | None:
         """Return the earliest log time at which a wait can end, or None if no such time is known."""
         while self._end_candidates:
-            time_ms, *_, wait = self._end_candidates[0]
+            time_ms, _is_deadline, _order, _index, wait = self._end_candidates[0]
             if wait in self._waits:
                 return time_ms
             heapq.heappop(self._end_candidates)
@@ -278,6 +298,7 @@ class _Watcher:
                 heapq.heappop(self._end_candidates)
                 wait.pending.add(index)
                 self._waits_with_pending_sources[wait] = self._unchecked_waits[wait] = None
+                self._kept = None
                 return True
         heapq.heappop(self._end_candidates)
         # Tell the wait which task or signal ended it, give it the turn to deliver its result, and wake it.
@@ -325,6 +346,11 @@ class _Watcher:
         such an event. With ``is_linearizable``, each app's client therefore first makes a linearizable read, after
         which its reads are up to date. ``_checked_through_ms`` then records the time up to which no event was missed.
         """
+        kept, self._kept = self._kept, None
+        has_new_sources, self._has_new_sources = self._has_new_sources, False
+        if kept is not None and not is_linearizable:
+            yield from self._continue_watch(poller, kept, wait_ms)
+            return
         started_ms, waits = self._step_log.log_ms, list(self._waits_with_pending_sources)
         sources = [wait.sources[index] for wait in waits for index in wait.pending]
         self._can_scans_wait = all(isinstance(each, TaskSource) and each.app is sources[0].app for each in sources)
@@ -336,14 +362,32 @@ class _Watcher:
                 with suppress(NotFound):  # A client's later reads are at least as recent as this one.
                     yield from client_call(app, Client.get, self._step_log.context.id, parts=0, linearizable=True)
         # An unchecked wait needs a prompt reply, because no wait can end and the task cannot be suspended before that.
-        if self._can_scans_wait and not is_linearizable and not self._unchecked_waits:
+        if not self._can_scans_wait or is_linearizable or self._unchecked_waits:
+            yield from self._check_sources(waits)
+        elif has_new_sources or len(sources) < KEPT_TASKS_MIN:  # A stream of new waits would leave many watches behind.
             with self._long_polling(poller):
                 yield from self._check_sources(waits, wait_ms)
         else:
-            yield from self._check_sources(waits)
+            yield from self._continue_watch(poller, _keep_watch(waits), wait_ms)
         self._last_scan_ms = self._step_log.now_ms
         if is_linearizable:
             self._checked_through_ms = started_ms
+
+    def _continue_watch(self, poller: _Wait, kept: _KeptWatch, wait_ms: int) -> Effects[None]:
+        """Wait up to ``wait_ms`` for the watched tasks. The watch is dropped if it no longer covers all sources."""
+        order, is_complete = next(self._numbers), True
+        with self._long_polling(poller):
+            for id, info in (yield from _take_finished(kept.app, kept.watch, wait_ms / 1000)).items():
+                for wait, index in kept.sources[id]:
+                    if wait in self._waits and isinstance(source := wait.sources[index], TaskSource):
+                        source.info = source.info or info
+                        ready_ms = yield from source.peek(0)
+                        self._store_ready_time(wait, index, ready_ms)
+                        is_complete &= ready_ms is not None  # Otherwise the task was replaced or retried.
+        self._mark_checked(())
+        self._last_scan_ms = self._step_log.now_ms
+        if is_complete and kept.watch.ids and next(self._numbers) == order + 1:  # No wait was added meanwhile.
+            self._kept = kept
 
     def _check_sources(self, waits: Sequence[_Wait], wait_ms: int = 0) -> Effects[None]:
         """Check which of the tasks and signals that these waits are waiting for have become ready.
@@ -376,6 +420,18 @@ class _Watcher:
         for wait in waits:
             self._unchecked_waits.pop(wait, None)
         self._has_just_checked, self._is_offline = True, False
+
+
+def _keep_watch(waits: Sequence[_Wait]) -> _KeptWatch:
+    """Return a watch for the pending sources of these waits, which must be tasks of one app."""
+    sources: dict[bytes, list[tuple[_Wait, int]]] = {}
+    for wait in waits:
+        for index in sorted(wait.pending):
+            source = wait.sources[index]
+            assert isinstance(source, TaskSource)
+            app = source.app
+            sources.setdefault(source.id, []).append((wait, index))
+    return _KeptWatch(app, Watch(sources, is_kept=True, parts=PART_RESULT), sources)
 
 
 # ---- Awaited tasks and signals -----------------------------------------------------------------------
@@ -450,17 +506,23 @@ def find_unfinished(sources: Iterable[Source], wait_s: float = 0) -> Effects[set
     unfinished: set[Source] = set()
     for tasks in by_app.values():
         ids = [task.id for task in tasks]  # A concurrent request can change a source's ID.
-        watch = Watch(ids)
-        finished = yield from client_call(tasks[0].app, Client._wait_any, watch, wait_s)
-        while watch.has_more:
-            finished += yield from client_call(tasks[0].app, Client._wait_any, watch, 0)
-        infos = {task.id: decode.task_info(task.view, task.log_index) for task in finished if task.view is not None}
+        watch = Watch(ids, parts=PART_RESULT)
+        infos = yield from _take_finished(tasks[0].app, watch, wait_s)
         for task, task_id in zip(tasks, ids, strict=True):
             if task_id in watch.ids:
                 unfinished.add(task)
-            elif (info := infos.get(task_id)) is not None and info.replaced_by is None and task.info is None:
-                task.info = info
+            elif task.info is None:
+                task.info = infos.get(task_id)
     return unfinished
+
+
+def _take_finished(app: AppInterface, watch: Watch, wait_s: float) -> Effects[dict[bytes, TaskInfo | None]]:
+    """Remove the finished tasks from a watch. Return their details, or None for missing, replaced or large ones."""
+    finished = yield from client_call(app, Client._wait_any, watch, wait_s)
+    while watch.has_more:
+        finished += yield from client_call(app, Client._wait_any, watch, 0)
+    infos = {task.id: None if task.view is None else decode.task_info(task.view, task.log_index) for task in finished}
+    return {id: info if info is not None and info.replaced_by is None else None for id, info in infos.items()}
 
 
 def retry_during_outages[T](step_log: StepLog, request: Callable[[], Effects[T]]) -> Effects[T]:

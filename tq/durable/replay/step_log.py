@@ -194,6 +194,12 @@ class StepLog:
     def _track_children(self) -> None:
         self.children = AwaitedChildren(partial(self.append, continues=False))
 
+    def record_children(self) -> None:
+        """Record the children that the task is about to submit and await. Flush the history before submitting them."""
+        if self.children is not None:
+            with self._lock:
+                self.children.record_deferred()
+
     @property
     def is_checked(self) -> bool:
         """Whether a replay must make every recorded call before a new one."""

@@ -17,7 +17,7 @@ from __future__ import annotations
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Final, NamedTuple, Protocol
 
 import attrs
@@ -120,6 +120,8 @@ class WaitTracker:
         # The waits on one event loop share a watcher, which polls the broker for them. These are the watchers, by
         # thread ID.
         self.watchers: dict[int, object] = {}
+        # The requests that further submissions can still join (`merged_submits.py`).
+        self.merged_submits: dict[object, Any] = {}
         self.child_origins = ChildOrigins()
         self.failures: list[WaitFailure] = []  # The errors that waits have raised.
         # An awaited task can fail without the task function receiving the error, because the wait was interrupted. For
@@ -175,22 +177,23 @@ class WaitTracker:
                 if not self._active:
                     self._waited_ms += self._step_log.now_ms - self._waiting_since_ms
 
-    @contextmanager
-    def working(self) -> Iterator[None]:
+    def working(self) -> AbstractContextManager[None]:
         """Prevent suspension during the block, in which the task submits tasks, or starts or finishes a wait.
 
         A suspended task is woken only by the waits that are registered with ``awaiting``, so nothing would wake it to
         continue this work.
         """
+        return self  # A generator would cost several times as much, and every wait has three such blocks.
+
+    def __enter__(self) -> None:
         with self._lock:
             self._working += 1
-        try:
-            yield
-        finally:
-            with self._lock:
-                self._working -= 1
-                self.last_active_ms = self._step_log.now_ms
-                self.note_thread()
+
+    def __exit__(self, *_error: object) -> None:
+        with self._lock:
+            self._working -= 1
+            self.last_active_ms = self._step_log.now_ms
+            self._threads.add(threading.current_thread())
 
     def note_thread(self) -> None:
         """Note that the calling thread belongs to the task, which is not suspended early while that thread works."""
@@ -481,6 +484,7 @@ class AwaitedChildren:
     def __init__(self, append: Callable[[bytes], None]) -> None:
         self._append = append
         self._stored: set[bytes] = set()  # The children that earlier runs have recorded.
+        self._deferred: list[bytes] = []  # The step log's lock guards this list.
         self._unawaited: dict[bytes, Sequence[bytes]] = {}  # The parts of each submitted workflow, by its handle's ID.
 
     def load(self, row: bytes) -> None:
@@ -492,6 +496,14 @@ class AwaitedChildren:
         """Record the parts of a workflow that the task is about to submit and await."""
         for row in cleanup_rows.encode_children([id for id in ids if id not in self._stored]):
             self._append(row)
+
+    def defer(self, ids: Sequence[bytes]) -> None:
+        """Like ``record``, but leave it to ``record_deferred``, so that concurrent submissions can share a record."""
+        self._deferred += ids
+
+    def record_deferred(self) -> None:
+        ids, self._deferred = self._deferred, []
+        self.record(ids)
 
     def note_submitted(self, ids: Sequence[bytes]) -> None:
         """Note the parts of a workflow whose handle the task may await later. The handle has the last ID."""

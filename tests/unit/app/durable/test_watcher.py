@@ -12,7 +12,8 @@ import pytest
 import structlog
 import trio
 
-from tq import App, Retry, WaitTimeout, as_completed, current, sleep, step
+from tq import App, Debounce, Retry, WaitTimeout, as_completed, current, sleep, step
+from tq.broker.handlers.watches import WatchHandlers
 from tq.testing import MemoryBroker, cluster, memory_broker
 
 pytestmark = pytest.mark.usefixtures("unchecked_histories")  # The plain tasks stand for those of earlier releases.
@@ -262,3 +263,57 @@ def test_other_waits_release_their_slot_only_for_queued_tasks(
         queued.submit()
     broker.advance(2)
     assert is_suspended(handle) is is_contended
+
+
+# ---- Many waits --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("runtime", ["trio", "asyncio"])
+def test_many_waits_end_in_log_order_without_resending_their_ids(
+    app: App, broker: MemoryBroker, runtime: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    approval, keys = app.promise("approval", bool), [str(number) for number in range(40)]
+    sent_ids, add = [], WatchHandlers._add
+    monkeypatch.setattr(WatchHandlers, "_add", lambda *args: (sent_ids.extend(args[-1]), add(*args)))
+
+    @app.durable_task(name="collect", runtime=runtime)
+    async def collect() -> list[str]:
+        order = []
+
+        async def ask(key: str) -> None:
+            await approval.task(key=key)
+            order.append(key)
+            if key == "0":  # The broker's watch lacks this task.
+                await ask("late")
+
+        async with anyio.create_task_group() as group:
+            for key in keys:
+                group.start_soon(ask, key)
+        return order
+
+    broker.worker(app)
+    handle, answers = collect.submit(), [*keys[:29:-1], "0", "late", *keys[1:30]]
+    for number, key in enumerate(answers):
+        broker.advance(0.1 if number % 3 == 0 or key == "late" else 0.002)
+        approval.complete(key, True)
+    assert handle.result(timeout=1) == answers
+    assert len(sent_ids) < 6 * len(keys)
+
+
+def test_replaced_task_among_many_waits_is_followed(app: App, broker: MemoryBroker) -> None:
+    @app.task(name="later", queue="unserved")
+    def later(number: int) -> int:
+        return number
+
+    @app.durable_task(name="collect", runtime="asyncio")
+    async def collect() -> list[int]:
+        calls = [later.options(unique=Debounce(str(number), 2)).task(number) for number in range(20)]
+        return await asyncio.gather(*[call.aresult() for call in calls])
+
+    broker.worker(app, queues=["default"])
+    handle = collect.submit()
+    broker.advance(1)
+    later.options(unique=Debounce("7", 2)).submit(700)
+    broker.advance(0.5)
+    broker.worker(app, queues=["unserved"])
+    assert handle.result(timeout=4) == [700 if number == 7 else number for number in range(20)]
