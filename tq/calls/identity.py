@@ -96,7 +96,10 @@ class ArgumentRule:
             return self.identify(bound, None)  # This reports the argument.
         if _SCALARS.issuperset(map(type, full.values())):
             return Identity(full, full, None, written)
-        objects = {name: bound[name] for name in full if may_have_fields(bound.get(name))}
+        # The codec returns plain JSON data itself, which has no fields.
+        objects = {
+            name: bound[name] for name in full if full[name] is not bound.get(name) and may_have_fields(bound.get(name))
+        }
         reduced = {name: without_default_fields(value, full[name]) for name, value in objects.items()}
         return Identity(full, full | reduced, objects, written)
 

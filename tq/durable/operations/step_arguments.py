@@ -45,6 +45,18 @@ class _NotData(Exception):
     """A value contains an object that tq cannot serialize."""
 
 
+class _Copies(dict[int, Any]):
+    """The copies that have been made so far, by the ID of their original.
+
+    ``tables`` has the IDs of the originals that are sequences of dicts of scalars, such as a query's rows. A copy that
+    only tq can reach stays such a table, so copying it again needs no checks.
+    """
+
+    def __init__(self, shared: dict[int, Any], tables: Iterable[int] = ()) -> None:
+        super().__init__(shared)
+        self.tables = set(tables)
+
+
 class StepArguments:
     """The arguments of one step call, as they were when the call was made."""
 
@@ -64,7 +76,7 @@ class StepArguments:
         self._has_tried = False
         self._originals: dict[int | str, Any] = {}  # The mutable arguments, by position or keyword.
         self._latest: dict[int | str, Any] = {}  # The copies that the latest try has received.
-        copies = dict(self._shared)
+        copies = _Copies(self._shared)
         slots: list[tuple[int | str, Any]] = [*enumerate(args), *kwargs.items()]
         uncopied = []
         for slot, value in slots:
@@ -76,6 +88,7 @@ class StepArguments:
             except Exception:  # noqa: BLE001  # The value may contain itself, or its class may refuse a copy.
                 uncopied.append(value)
         self._streams = Streams(uncopied)
+        self._tables = [copies[key] for key in copies.tables]
 
     def call(self, function: Callable[..., Any]) -> Any:
         """Make one try."""
@@ -84,7 +97,7 @@ class StepArguments:
             self._streams.rewind()
         if is_first_try and not self._is_strict:
             return function(*self._args, **self._kwargs)
-        copies = dict(self._shared)
+        copies = _Copies(self._shared, map(id, self._tables))
         self._latest = latest = {slot: _copy(value, copies) for slot, value in self._originals.items()}
         args = [latest.get(index, value) for index, value in enumerate(self._args)]
         return function(*args, **{name: latest.get(name, value) for name, value in self._kwargs.items()})
@@ -105,7 +118,7 @@ def _resource_parts(resource: object) -> Iterator[object]:
     yield from list(islice(parts.values(), RESOURCE_PARTS_MAX))
 
 
-def _copy(value: Any, copies: dict[int, Any]) -> Any:
+def _copy(value: Any, copies: _Copies) -> Any:
     """Return a deep copy of plain data, or the value itself if it is immutable. ``copies`` has those made so far."""
     if type(value) in SCALARS:
         return value
@@ -114,12 +127,12 @@ def _copy(value: Any, copies: dict[int, Any]) -> Any:
     return copies[id(value)]
 
 
-def _copy_object(value: Any, copies: dict[int, Any]) -> Any:
+def _copy_object(value: Any, copies: _Copies) -> Any:
     cls: Any = type(value)  # `isinstance` would evaluate a lazy proxy.
     if cls in (list, deque, set, bytearray):
         items = value.copy()
         if cls in (list, deque) and not SCALARS.issuperset(map(type, items)):
-            members = _copy_items(list(items), copies)
+            members = _copy_items(id(value), list(items), copies)
             items.clear()
             items.extend(members)
         return items
@@ -141,11 +154,12 @@ def _copy_object(value: Any, copies: dict[int, Any]) -> Any:
     return value
 
 
-def _copy_items(items: list[Any], copies: dict[int, Any]) -> list[Any]:
-    """Copy the items of a sequence. Dicts of scalars, such as a query's rows, are copied by loops that run in C."""
-    if _are_dicts(items):
+def _copy_items(key: int, items: list[Any], copies: _Copies) -> list[Any]:
+    """Copy the items of the sequence with the ID ``key``. A table is copied by loops that run in C."""
+    if (is_table := key in copies.tables) or _are_dicts(items):
         rows = list(map(dict.copy, items))
-        if SCALARS.issuperset(map(type, _chain_values(rows))):
+        if is_table or SCALARS.issuperset(map(type, _chain_values(rows))):
+            copies.tables.add(key)
             return list(map(copies.setdefault, map(id, items), rows, strict=True))
     return [_copy(item, copies) for item in items]
 
@@ -158,7 +172,7 @@ def _chain_values(rows: Iterable[dict[Any, Any]]) -> Iterator[Any]:
     return chain.from_iterable(map(dict.values, rows))
 
 
-def _copy_fields(value: Any, fields: Mapping[str, Any], copies: dict[int, Any]) -> Any:
+def _copy_fields(value: Any, fields: Mapping[str, Any], copies: _Copies) -> Any:
     cls: Any = type(value)
     # A copy cannot stand in for an object that is compared by identity, or for a row that belongs to a session.
     if cls.__eq__ is object.__eq__ or "_sa_instance_state" in getattr(value, "__dict__", ()):
@@ -205,12 +219,11 @@ def _is_same(original: Any, value: Any) -> bool:
 
 
 def _are_untouched_rows(originals: Iterable[Any], rows: Iterable[Any]) -> bool:
-    """Return whether two sequences have only dicts, which still have the very same keys and values."""
+    """Return whether two sequences have only dicts, which still have equal keys and the very same values."""
     return (
         _are_dicts(chain(originals, rows))
         and all(map(is_, _chain_values(originals), _chain_values(rows), strict=False))
-        and all(map(is_, chain.from_iterable(originals), chain.from_iterable(rows), strict=False))
-        and list(map(len, originals)) == list(map(len, rows))
+        and originals == rows  # This compares the keys. Identical values are not compared again.
     )
 
 
@@ -230,7 +243,7 @@ def _has_new_attribute(original: Any, value: Any, fields: Mapping[str, Any]) -> 
 def _is_cache(cls: type, name: str, item: Any) -> bool:
     """Return whether a private attribute holds no data, or is set by a method that also reads it."""
     try:
-        _copy(item, {})
+        _copy(item, _Copies({}))
     except Exception:  # noqa: BLE001  # It is a client or the like, as for an argument.
         return True
     members = [member for base in cls.__mro__ for member in vars(base).values()]
