@@ -70,7 +70,11 @@ def notify_if_dropped(caller: FrameType, result: object, callback: Callable[[], 
 
 def _next_offset(frame: FrameType) -> int:
     """Return the offset of the frame's next instruction, which follows the current one's inline caches."""
-    code, offset = frame.f_code.co_code, frame.f_lasti + _INSTRUCTION_BYTES
+    return _skip_caches(frame.f_code.co_code, frame.f_lasti + _INSTRUCTION_BYTES)
+
+
+@lru_cache(_CALL_SITES_MAX)
+def _skip_caches(code: bytes, offset: int) -> int:
     while offset < len(code) and code[offset] == _CACHE:
         offset += _INSTRUCTION_BYTES
     return offset

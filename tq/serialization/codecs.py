@@ -211,6 +211,16 @@ class JsonCodec:
         cache = self._argument_caches.get(id(hints)) or self._create_argument_cache(hints)
         if cache.is_raw_bytes:
             return _extract_bytes(arguments, hints)
+        for name, value in arguments.items():
+            converter = cache.converters.get(name)
+            if (
+                converter is None
+                or value.__class__ not in converter.passthrough_types
+                or value.__class__ not in _PARSED
+            ):
+                break
+        else:
+            return dict(arguments)
         with force_options(FORCED_OPTIONS.get() or self._options):
             converted, _has_model = self._convert_call(arguments, hints, cache.converters)
         is_parsed = all(value is arguments[name] and value.__class__ in _PARSED for name, value in converted.items())

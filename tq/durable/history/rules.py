@@ -63,10 +63,11 @@ class HistorySize(NamedTuple):
 
 def add_row(size: HistorySize, row: bytes) -> HistorySize:
     """Return the size of a history after one more encoded record."""
-    if is_start_record(row):
+    kind = row[KIND_OFFSET]
+    if kind == Kind.PASSED and is_start_record(row):
         return size
-    has_compensation = row[KIND_OFFSET] == Kind.BEGUN
-    return HistorySize(size.records + 1, size.size_bytes + len(row), size.compensations + has_compensation)
+    records, size_bytes, compensations = size
+    return tuple.__new__(HistorySize, (records + 1, size_bytes + len(row), compensations + (kind == Kind.BEGUN)))
 
 
 def is_within_limits(size: HistorySize) -> bool:

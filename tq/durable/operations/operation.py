@@ -57,7 +57,7 @@ from tq.model.key_errors import is_key_conflict
 from tq.model.positions import FAIL_ERROR
 from tq.model.step_record import KIND_OFFSET, READING_NAME, Kind, StepRecord
 from tq.serialization.class_paths import decode, encode
-from tq.serialization.codecs import DEFAULT_CODEC, Codec, invalid_result_message
+from tq.serialization.codecs import DEFAULT_CODEC, Codec, JsonCodec, invalid_result_message
 from tq.serialization.coercion import call_coercing, standardize_step_result
 from tq.serialization.typed_json import materialize
 from tq.util.event_loop import current_loop_library
@@ -69,6 +69,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 _NONE_HINTS: Final = (None, type(None), Any)
+_EXACT_TYPES: Final = (int, str, bool)  # The default codec reads these back as they were.
 UNDO_RETRY: Final = Retry(max_attempts=25)
 """The policy of a compensation that has none. It must outlast the outage that has failed its task."""
 
@@ -224,7 +225,8 @@ class DurableOperation(Call):
         self.match(is_step=True)
         if self.entry is not None or self._key_choice or self._errors.pending or self._sequencer.must_hold_new_calls:
             return False
-        self.step_log.record_deferred_readings()
+        if self.step_log.deferred_readings:
+            self.step_log.record_deferred_readings()
         # tq checks this flag when it works out whether this coroutine or thread has caught another step's error.
         self._branch.has_called_step = True
         return True
@@ -238,12 +240,12 @@ class DurableOperation(Call):
         if self.context.cancelled and self.has_effect and self.key not in self._sequencer.matcher.unmatched:
             check_not_skipped(self.context, self.name)
         step_log.check_open()
-        step_log.match(self)
+        step_log.match(self, self._branch.task)
         # After a change to the task's code, a different call may already have taken this key's entry. Try the next
         # number.
         while self.entry is None and self._sequencer.matcher.is_taken(self.key):
             self.key = occurrence_key(self._first_key, step_log.count_call(self._first_key, None))
-            step_log.match(self)
+            step_log.match(self, self._branch.task)
         if is_step:
             PREVIOUS_STEP_KEY.set(self.key)
             step_log.is_in_prelude = False
@@ -459,9 +461,13 @@ class DurableOperation(Call):
         A later run must then make the same call, or the task pauses. An unchecked history cannot enforce that.
         """
         if self.needs_start_record and self.step_log.is_checked:
-            extras: dict[str, Any] = {} if self.is_step else {"is_submission": True}
             self.needs_start_record, self.has_start_record = False, True
-            self.append(step_record.encode_starting(self.key, self.name), continues=False, **extras)
+            record, extras = step_record.encode_starting(self.key, self.name), self._extras()
+            if not self.is_step:
+                extras["is_submission"] = True
+            if self.step_log.unrecorded_argument_defaults:
+                extras |= stored_defaults.take_argument_extras(self.step_log, record)
+            self.step_log.append_record(record, None, False, extras, is_start=True)
 
     def perform(self, effects: Effects[T]) -> Effects[T]:
         """Run the operation's work, record any error, and deliver the outcome in this operation's turn."""
@@ -489,7 +495,7 @@ class DurableOperation(Call):
         self._is_sleeping = record[KIND_OFFSET] == Kind.SLEEP
         if self.step_log.unrecorded_argument_defaults:
             extras |= stored_defaults.take_argument_extras(self.step_log, record)
-        self.step_log.append(record, undo, continues=continues, **self._extras(), **extras)
+        self.step_log.append_record(record, undo, continues, self._extras() | extras)
 
     def _extras(self) -> dict[str, Any]:
         """Return the optional fields of this operation's records, by which a replay matches records to calls.
@@ -504,7 +510,7 @@ class DurableOperation(Call):
         - ``is_late``: the call had finished, but was cancelled before the task function received its outcome.
         """
         extras: dict[str, Any] = {"after": self.after, "ordinal": self.ordinal}
-        if self.step_log.history.is_strict and not self.has_start_record:
+        if not self.has_start_record and self.step_log.history.is_strict:
             extras["is_strict"] = True
         if self.is_bare:
             extras["is_bare"] = True
@@ -617,7 +623,7 @@ class DurableOperation(Call):
             # Unless the task handles the error, its next attempt runs this operation again.
             self._errors.unhandled_keys[self.key] = None
             # A failure is not progress, so it must not reset the task's attempt count.
-            self.append(record, continues=False)
+            self.append(record, continues=False, **self._outcome_extras())
         else:
             step_log.note_end_in_next_record(self.key, has_failed=True)
         return record
@@ -653,26 +659,33 @@ class DurableOperation(Call):
                 content_type, data = call_coercing(write, value, hint, standardize_step_result)[1]
                 if bytes_max is not None and len(data) > bytes_max:
                     raise InvalidRequest(f"it is larger than {bytes_max:,} bytes")
-            stored_value = self._decode_result(content_type, data)
+            is_exact = value.__class__ is hint and hint in _EXACT_TYPES and self._result_codec.__class__ is JsonCodec
+            stored_value = value if is_exact else self._decode_result(content_type, data)
         except InvalidRequest as error:
             raise StepFailed(invalid_result_message(f"step {self.name}", error)) from error
         except Exception as error:  # A custom codec can raise anything.
             if data is None:
                 raise
             # Only the decoding has failed. Keep the result, so that the work is not repeated.
-            self._write_result(content_type, data, **extras)
+            self._write_result(content_type, data, extras)
             pause_at_stored_outcome(self.step_log, self.key, self.name, error)
-        extras |= stored_defaults.to_extras(self.step_log, self._result_codec, stored_value, data)
-        self._write_result(content_type, data, **extras)
+        if not is_exact:
+            extras |= stored_defaults.to_extras(self.step_log, self._result_codec, stored_value, data)
+        self._write_result(content_type, data, extras)
         return stored_value
 
-    def _write_result(self, content_type: str, data: bytes | None, **extras: Any) -> None:
+    def _write_result(self, content_type: str, data: bytes | None, extras: dict[str, Any]) -> None:
         record = step_record.encode_result(self.key, self.name, self.elapsed_ms, content_type, data)
         if self._errors.readings and self.is_step and self.name != step_record.READING_NAME:
             self.step_log.keep_readings()  # The step may have received a time while it was running.
+        extras |= self._outcome_extras()
         # Replacing a rejected result is not progress, or a task whose results are always rejected would never fail.
         self.append(record, continues=self.key not in self.step_log.history.rejected_results, **extras)
         self._is_end_recorded = True
+
+    def _outcome_extras(self) -> dict[str, Any]:
+        """Return further fields for the record of the result, error or cancellation."""
+        return {}
 
     def _decode_result(self, content_type: str, data: bytes | None) -> Any:
         return None if data is None else decode(self._result_codec, content_type, data, self._hint)

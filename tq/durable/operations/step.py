@@ -270,7 +270,8 @@ class BlockingStep(BaseStep[P, R]):
             if delivered is error:
                 raise
             raise delivered from delivered.__cause__
-        run_effects(call.deliver())
+        if call.resolution is not None:  # A thread never waits for its turn, but the replay waits for such a call.
+            run_effects(call.deliver())
         return value
 
     def _call_from_thread(self, /, *args: P.args, **kwargs: P.kwargs) -> R:

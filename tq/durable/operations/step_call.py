@@ -149,19 +149,20 @@ class StepCall(DurableOperation):
         self._pause_if_unfixed(self.record.changed_argument)
         return super().replay()
 
-    def append(self, record: bytes, undo: bytes | None = None, *, continues: bool = True, **extras: Any) -> None:
-        """Queue a record. If it is the step's outcome, add whether the step has changed an argument."""
-        is_outcome = record[KIND_OFFSET] in (Kind.RESULT, Kind.ERROR, Kind.CUT)
-        if is_outcome and self._copies is not None and (argument := self._copies.find_changed()) is not None:
-            self.step_log.exclude_old_workers()
-            extras["changed_argument"] = self._change = describe_change(argument, self._definition.function)
-        super().append(record, undo, continues=continues, **extras)
+    def _outcome_extras(self) -> dict[str, Any]:
+        """Return the field that shows that the step has changed an argument, if it has."""
+        if self._copies is None or (argument := self._copies.find_changed()) is None:
+            return {}
+        self.step_log.exclude_old_workers()
+        self._change = describe_change(argument, self._definition.function)
+        return {"changed_argument": self._change}
 
-    def _write_result(self, content_type: str, data: bytes | None, **extras: Any) -> None:
+    def _write_result(self, content_type: str, data: bytes | None, extras: dict[str, Any]) -> None:
         """Append the step's result to the history, and pause the task if the step has changed an argument."""
-        super()._write_result(content_type, data, **extras)
+        super()._write_result(content_type, data, extras)
         self.step_log.ambiguous_calls.record_result(self._tracked_call, self.name, data)
-        self._pause_if_unfixed(self._change)
+        if self._change:
+            self._pause_if_unfixed(self._change)
 
     def deliver_error(self, error: BaseException) -> Effects[BaseException]:
         if self._failure is not None:  # The code that catches the error could rely on the step's partial changes.
@@ -242,8 +243,7 @@ class StepCall(DurableOperation):
         """Mark the step as running, and make its ID available as ``current().step_id`` while its function executes."""
         if self.context.cancelled:
             check_not_skipped(self.context, self.name)
-        self.step_log.begin_step(self)
-        self._started_ms = self.step_log.now_ms
+        self._started_ms = self.step_log.begin_step(self)
         self._tracked_call.is_running = True
         self._token = CURRENT_STEP.set(self.step_id)
 

@@ -378,7 +378,7 @@ class StepLog:
         """
         return self._owners.setdefault(key, owner) is not owner
 
-    def match(self, call: Call) -> None:
+    def match(self, call: Call, loop_task: object) -> None:
         """Number a call of a step, sleep or wait, and set ``call.entry`` to its record in the history, if it has one.
 
         A call normally needs a record with the same key. Some calls may instead use a record from the same place in the
@@ -386,11 +386,13 @@ class StepLog:
 
         A checked history postpones that fallback, because another call may still match the record exactly. An
         unchecked one uses it immediately, but only for calls from the function's own thread or coroutine.
+        ``loop_task`` is the caller's trio or asyncio task, or None.
         """
         with self._lock:
             call.ordinal = self._call_total
             self._call_total += 1
-            self.unstarted_steps.is_concurrent = self.unstarted_steps.is_concurrent or not self.is_main_branch()
+            if self._main_branch != (threading.get_ident(), loop_task):
+                self.unstarted_steps.is_concurrent = True
             matcher = self.sequencer.matcher
             matcher.match(call)
             if call.same_place is not None and not self.is_checked and self.is_main_branch():
@@ -507,10 +509,17 @@ class StepLog:
             extras: Optional fields to add to the record. The field ``ended`` is added automatically. It lists the
                 operations, such as sleeps, that have ended without a record of their own.
         """
+        self.append_record(record, undo, continues, extras)
+
+    def append_record(
+        self, record: bytes, undo: bytes | None, continues: bool, extras: dict[str, Any], is_start: bool = False
+    ) -> None:
+        """Implement ``append``. ``is_start`` means that this is a start record, which saves decoding it."""
         with self._lock:
             if self.is_dry_run:
                 return
-            self.record_deferred_readings()
+            if self.deferred_readings:
+                self.record_deferred_readings()
             if self.values is not None:
                 self.record_deferred_values()
             while self._leading_rows:
@@ -520,19 +529,21 @@ class StepLog:
             if self._ended:
                 extras["ended"], self._ended = self._ended, []
             if extras:
-                record = step_record.with_extras(record, **extras)
+                record = step_record.add_extras(record, extras)
             # A new call can run during a verifying replay only if an operator has allowed it. Add its record to the
             # history, so that the retry, which follows in this run, finds it.
             if self.sequencer.is_verifying_code:
                 self.history.add(self.writer.next_unsent_number, self.log_ms, step_record.decode(record))
             # The attempt count is reset at most once per run, and only after the replay of earlier runs has ended.
             is_first_progress = continues and not self._is_attempt_count_settled and self.is_making_progress
-            self._is_attempt_count_settled |= is_first_progress
-            self.has_progressed |= is_first_progress
-            self.has_only_replayed &= not continues
+            if is_first_progress:
+                self._is_attempt_count_settled = self.has_progressed = True
+            if continues:
+                self.has_only_replayed = False
             self.waits.last_active_ms = self.now_ms
             self.writer.write(record, undo, has_progressed=is_first_progress)
-            self._count_row(record)
+            if not is_start or len(record) > step_record.START_RECORD_BYTES_MAX:
+                self._count_row(record)
 
     def _count_row(self, row: bytes) -> None:
         before, self.size = self.size, add_row(self.size, row)
@@ -631,16 +642,18 @@ class StepLog:
 
     # ---- steps that run ------------------------------------------------------------------------------
 
-    def begin_step(self, call: Call) -> None:
-        """Count a step as running. Raises as ``check_open`` does if the run no longer allows new steps."""
+    def begin_step(self, call: Call) -> int:
+        """Count a step as running, and return the time. Raises like ``check_open`` if no new step may start."""
         with self._lock:
             self.check_open()
-            self.running[call] = (call.key, call.name, self.now_ms)
+            started_ms = self.now_ms
+            self.running[call] = (call.key, call.name, started_ms)
             # The replay need not have ended, because an operator can allow a step to run in the middle of it.
             if self.values is not None:
                 self.values.record_deferred()
             # If a stored result with this name goes unused, the step is later reported as having probably run twice.
             self._started_names.add(call.name)
+        return started_ms
 
     def end_step(self, call: Call) -> None:
         """Count a step as finished, and wake the callers that are waiting until no step is running."""
