@@ -5,7 +5,7 @@ task's codec, which may produce different bytes for equal values. The order of s
 arguments and fields that equal their defaults. A function or an argument's class can therefore gain defaults while
 tasks are unfinished.
 
-``durable/step_identity.py`` and ``durable/fingerprints.py`` derive the keys of a step history from this rule, and
+``step_call.py`` and ``fingerprints.py`` in ``tq.durable`` derive the keys of a step history from this rule, and
 ``duplicates.py`` applies it to deduplicated submissions. They choose the order of sets (``set_order.py``).
 """
 

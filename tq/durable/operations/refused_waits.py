@@ -133,7 +133,7 @@ def _stay_paused(step_log: StepLog, divergence: Divergence) -> NoReturn:
 # ---- Blocking waits ----------------------------------------------------------------------------------
 # Stops a task that would block on an unfinished task, because it would keep a slot that the other task may need.
 #
-# A durable task is suspended instead (``durable/await_tasks.py``), except inside a step. Any task may read the result
+# A durable task is suspended instead (``await_tasks.py``), except inside a step. Any task may read the result
 # of a finished task, poll with ``timeout=0``, or block deliberately in ``Client.wait``.
 #
 # Rejected alternative: freeing the slot of a blocked task. That admits the next such task, until the whole backlog

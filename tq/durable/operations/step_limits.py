@@ -198,7 +198,7 @@ def _translate_rejection(error: TqError) -> BaseException:
 # ---- Resuming a paused limit -------------------------------------------------------------------------
 # Ends the delay of a step that has paused a limit when an operator resumes that limit.
 #
-# The broker wakes a suspended task itself (``tq/statemachine/limits/rejected_calls.py``). A running task has to ask.
+# The broker wakes a suspended task itself. A running task has to ask.
 
 
 POLL_MS: Final = 1_000
