@@ -16,7 +16,9 @@ import attrs
 
 from tq import limits
 from tq.attempt.handoff import Handoff
-from tq.attempt.limit_requests import (
+from tq.attempt.logger import warn
+from tq.attempt.outcomes import ITEMIZED, delay_ms_of, error_message, error_type_name
+from tq.attempt.requests import (
     Acquire,
     LimitRequest,
     LimitResponse,
@@ -26,8 +28,6 @@ from tq.attempt.limit_requests import (
     Uses,
     limit_set,
 )
-from tq.attempt.logger import warn
-from tq.attempt.outcomes import ITEMIZED, delay_ms_of, error_message, error_type_name
 from tq.attempt.state import LAZY_INIT_LOCK, AttemptState
 from tq.errors import StaleFence, TqError
 from tq.model.enums import SNOOZE
@@ -201,7 +201,7 @@ class AttemptCharges:
     def _send(self, request: LimitRequest) -> Handoff[LimitResponse]:
         context, response = self._context, Handoff[LimitResponse]()
         assert context.channel is not None, "only the attempts of a worker have charges"
-        context.channel.request_limits(context, request, response.set)
+        context.channel.send(context, request, response.set)
         return response
 
     # ---- the end of the attempt -----------------------------------------------------------------------

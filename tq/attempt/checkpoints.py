@@ -8,18 +8,20 @@ from __future__ import annotations
 import itertools
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final
 
 from tq.attempt import forks
 from tq.attempt.inputs import Page
 from tq.attempt.interruptible_wait import InterruptibleWait
+from tq.attempt.requests import Checkpoint, FetchPage, Request
 from tq.attempt.state import AttemptState
 from tq.errors import InvalidRequest, InvalidState, TqError
 from tq.protocol.outcomes import check_checkpoint
 from tq.util.event_loop import current_loop_library
 
-_request_numbers: Final = itertools.count(1)
-"""Request numbers. They increase over the life of the process, and therefore within each attempt."""
+_checkpoint_numbers: Final = itertools.count(1)
+"""These increase over the life of the process, and therefore within each attempt."""
 
 
 def save_checkpoint(context: AttemptState, data: bytes | None) -> None:
@@ -34,92 +36,72 @@ def save_checkpoint(context: AttemptState, data: bytes | None) -> None:
             "cannot call `checkpoint()` on an event loop, because it would block every handler on that loop. Use "
             "`await ctx.acheckpoint(data)` instead."
         )
-    channel = context.channel
-    if channel is not None:
-        wait = InterruptibleWait()
-        waits = context.side_state.blocked_waits
-        waits.append(wait)
-        try:
-            # Each request gets a unique number. The channel calls `wait.resolve` when the broker has responded.
-            channel.save_checkpoint(context, next(_request_numbers), raw, wait.resolve)
-            wait.wait()
-        finally:
-            waits.remove(wait)
+    if context.channel is not None:
+        _ask(context, Checkpoint(next(_checkpoint_numbers), raw))
+    context.checkpoint_data = raw
+
+
+async def asave_checkpoint(context: AttemptState, data: bytes | None) -> None:
+    """Validate a checkpoint, send it to the broker, and wait on trio or asyncio until it is stored."""
+    raw = _validate_checkpoint(data)
+    if context.channel is not None:
+        await _aask(context, Checkpoint(next(_checkpoint_numbers), raw))
     context.checkpoint_data = raw
 
 
 def fetch_page(context: AttemptState, cursor: bytes, *, is_step_log: bool = False) -> Page:
-    """Fetch the page at ``cursor`` of the results of the task's dependencies, and block until it arrives.
-
-    With ``is_step_log``, the page comes from the task's step history instead.
-    """
+    """Fetch the page at ``cursor`` of the task's dependency results or step history, and block until it arrives."""
     if current_loop_library():
         raise InvalidRequest(
             "cannot fetch the next page of dependency results, because that would block the event loop. Declare the "
             "parameter as `AsyncIterable` or `list`."
         )
-    assert context.channel is not None, "fetching another page requires a channel to the broker"
-    wait = InterruptibleWait()
-    results: list[Page] = []
+    page: Page = _ask(context, FetchPage(cursor, is_step_log))
+    return page
 
-    def on_page(page: Page | TqError) -> None:
-        if not isinstance(page, TqError):
-            results.append(page)
-        wait.resolve(page if isinstance(page, TqError) else None)
+
+async def afetch_page(context: AttemptState, cursor: bytes, *, is_step_log: bool = False) -> Page:
+    """Do what ``fetch_page`` does, without blocking the event loop."""
+    page: Page = await _aask(context, FetchPage(cursor, is_step_log))
+    return page
+
+
+def _ask(context: AttemptState, request: Request) -> Any:
+    """Send a request, and return its result or raise its error."""
+    assert context.channel is not None, "only the attempts of a worker send requests"
+    wait = InterruptibleWait()
+    results: list[Any] = []
+
+    def done(result: Any) -> None:
+        results.append(result)
+        wait.resolve(result if isinstance(result, TqError) else None)
 
     # Cancelling the attempt wakes every wait in this list, so that the worker can stop the thread.
     waits = context.side_state.blocked_waits
     waits.append(wait)
     try:
-        context.channel.fetch_page(context, next(_request_numbers), cursor, on_page, is_step_log)
+        context.channel.send(context, request, done)
         wait.wait()
     finally:
         waits.remove(wait)
     return results[0]
 
 
-async def afetch_page(context: AttemptState, cursor: bytes, *, is_step_log: bool = False) -> Page:
-    """Fetch the next page of the task's dependency results or step history, without blocking the event loop."""
-    assert context.channel is not None, "fetching another page requires a channel to the broker"
-    # The response can arrive on another thread. `post` runs a function on this event loop from there.
+async def _aask(context: AttemptState, request: Request) -> Any:
+    assert context.channel is not None, "only the attempts of a worker send requests"
     event, post = create_loop_event()
-    results: list[Page | TqError] = []
+    results: list[Any] = []
 
-    def on_page(page: Page | TqError) -> None:
-        results.append(page)
-        try:
+    def done(result: Any) -> None:
+        results.append(result)
+        with suppress(RuntimeError):  # The event loop has closed, so nothing is waiting.
             post(event.set)
-        except RuntimeError:  # The event loop has closed, so nothing is waiting.
-            return
 
-    context.channel.fetch_page(context, next(_request_numbers), cursor, on_page, is_step_log)
+    context.channel.send(context, request, done)
     await event.wait()
-    page = results[0]
-    if isinstance(page, TqError):
-        raise page
-    return page
-
-
-async def asave_checkpoint(context: AttemptState, data: bytes | None) -> None:
-    """Validate a checkpoint, send it to the broker, and wait on trio or asyncio until it is stored."""
-    raw = _validate_checkpoint(data)
-    channel = context.channel
-    if channel is not None:
-        event, post = create_loop_event()
-        errors: list[TqError | None] = []
-
-        def done(error: TqError | None) -> None:
-            errors.append(error)
-            try:
-                post(event.set)
-            except RuntimeError:  # The event loop has closed, so nothing is waiting.
-                return
-
-        channel.save_checkpoint(context, next(_request_numbers), raw, done)
-        await event.wait()
-        if errors[0] is not None:
-            raise errors[0]
-    context.checkpoint_data = raw
+    if isinstance(results[0], TqError):
+        raise results[0]
+    return results[0]
 
 
 def create_loop_event() -> tuple[Any, Callable[[Callable[[], None]], object]]:

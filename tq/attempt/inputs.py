@@ -8,7 +8,7 @@ from typing import Any
 
 import attrs
 
-from tq.errors import RemoteError, TqError
+from tq.errors import RemoteError
 from tq.model.enums import GROUP, final_error
 from tq.protocol.grants import InputsPage
 
@@ -17,7 +17,6 @@ INPUT_PARAMETER, INPUT_ID, INPUT_STATE = range(3)  # Positions in an input row.
 INPUT_DEPTH = 6  # The position of the optional depth within nested groups.
 Page = tuple[Rows | None, bytes | None]
 """The rows and the next cursor of a GET_INPUTS reply. The rows are None if the attempt has ended."""
-PageCallback = Callable[[Page | TqError], None]
 
 
 @attrs.frozen

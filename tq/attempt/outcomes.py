@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 import attrs
 
 from tq import limits
-from tq.attempt.limit_requests import Uses
+from tq.attempt.requests import Uses
 from tq.errors import NOT_AGAIN, PayloadTooLarge, TqError
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, SNOOZE, WAIT
 from tq.model.failure_facts import FATAL_REASON, REASON_CHARS_MAX, FailureFacts

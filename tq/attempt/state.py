@@ -17,39 +17,18 @@ from typing import Any, Final, Protocol
 from tq import limits
 from tq.attempt.backoff import Backoff
 from tq.attempt.info import AttemptInfo
-from tq.attempt.inputs import Inputs, PageCallback
+from tq.attempt.inputs import Inputs
 from tq.attempt.interruptible_wait import InterruptibleWait
-from tq.attempt.limit_requests import LimitCallback, LimitRequest
 from tq.attempt.log_capture import LogCapture
 from tq.attempt.outcomes import ContinueRequest, PermanenceCheck
+from tq.attempt.requests import Callback, Progress, Request, RowAdder
 from tq.attempt.value_outbox import ValueOutbox
-from tq.errors import TqError
-from tq.model.reports import ReportStatus
-from tq.model.value_record import ValueWrite
 from tq.protocol.outcomes import AttemptOutcome
 from tq.util.interrupt_safe import new_lock
 
 POLLING_MS_MIN: Final = 2_000
 LAZY_INIT_LOCK: Final = new_lock()
 """Guards an attempt's early submissions and lazily created state. It is shared because few attempts need it."""
-
-CheckpointCallback = Callable[[TqError | None], None]
-"""Called once with a checkpoint's error, or with None when the checkpoint is stored."""
-
-Row = tuple[bytes, bytes | None, bool]
-"""A step record, its compensation task or None, and whether it shows that the run has made progress."""
-
-WriteResult = tuple[int, list[ReportStatus]] | TqError
-"""The result of writing a batch: its log time and a report status for each record, or an error."""
-WriteCallback = Callable[[WriteResult], None]
-RowAdder = Callable[[Row], bool]
-"""Adds a record to a batch unless the batch has been sent, and returns whether it did."""
-
-LogCallback = Callable[[list[list[Any]] | None], None]
-"""Receives the rows of a ``ValuesReply``. None means that the caller should stop waiting, although rows may follow."""
-
-ProgressReport = tuple[float, float | None, str | None]
-"""``(done, total, note)``, as passed to ``Context.progress``."""
 
 EarlySubmission = tuple[str, Any, list[Any]]
 """A submission made before the task's first step: its name, the app's ``Fingerprint`` of it, and its outcomes."""
@@ -83,7 +62,7 @@ class SideState:
 
     def __init__(self) -> None:
         self.log_capture: LogCapture | None = None  # The captured log lines, or None if nothing was logged.
-        self.progress: ProgressReport | None = None  # The latest progress report.
+        self.progress: Progress | None = None  # The latest progress report.
         self.is_progress_queued = False  # Whether sending ``progress`` to the broker is already scheduled.
         # Whether the broker has dropped one of this task's submissions as a duplicate of this task itself. The flag
         # ensures that the warning is logged only once.
@@ -114,43 +93,11 @@ class SideState:
 class Channel(Protocol):
     """Carries a handler's requests to the broker. The methods are thread-safe and do not block."""
 
-    def report_progress(self, context: AttemptState) -> None:
-        """Send the context's latest progress report soon."""
-        ...
+    def send(self, context: AttemptState, request: Request, done: Callback | None = None) -> RowAdder | None:
+        """Send a request, and call ``done`` with its result, possibly on another thread.
 
-    def save_checkpoint(self, context: AttemptState, number: int, data: bytes | None, done: CheckpointCallback) -> None:
-        """Send a task's checkpoint to the broker. ``number`` is the request's sequence number, which a resend keeps.
-
-        ``done`` is called with None once the checkpoint is stored, or with the error.
+        A channel that does not send step records immediately returns a function that adds further records to them.
         """
-
-    def fetch_page(
-        self, context: AttemptState, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
-    ) -> None:
-        """Request the next page of dependency results or step history. ``number`` identifies the request."""
-        ...
-
-    def append_steps(self, context: AttemptState, number: int, rows: list[Row], done: WriteCallback) -> RowAdder | None:
-        """Store step records. ``number`` is the number of the first one, counted across all attempts.
-
-        A channel that does not send them immediately returns a function that adds further records to them.
-        """
-        ...
-
-    def set_value(self, context: AttemptState, write: ValueWrite) -> None:
-        """Send a stored value soon, and before the attempt's later step records and its outcome."""
-        ...
-
-    def read_log(self, context: AttemptState, done: LogCallback) -> None:
-        """Request the task's stored log."""
-        ...
-
-    def write_log(self, context: AttemptState, write: ValueWrite | None, is_last: bool) -> None:
-        """Replace the stored log soon, unless ``write`` is None. ``is_last`` sends the latest write immediately."""
-        ...
-
-    def request_limits(self, context: AttemptState, request: LimitRequest, done: LimitCallback) -> None:
-        """Acquire or settle named limits. ``done`` is called once, with the broker's response or an error."""
         ...
 
     def suspend(self, context: AttemptState) -> None:
@@ -284,7 +231,7 @@ class AttemptState(AttemptInfo):
         return self._side_state
 
     @property
-    def latest_progress(self) -> ProgressReport | None:
+    def latest_progress(self) -> Progress | None:
         """The task's latest progress report, or None if it has made none."""
         return None if self._side_state is None else self._side_state.progress
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import threading
 
+from tq.attempt.requests import Row as Row
+from tq.attempt.requests import WriteCallback as WriteCallback
 from tq.attempt.state import AttemptState
-from tq.attempt.state import Row as Row
-from tq.attempt.state import WriteCallback as WriteCallback
 from tq.model.step_record import KIND_OFFSET, Kind
 from tq.util.interrupt_safe import Event, new_lock
 

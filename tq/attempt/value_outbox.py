@@ -1,4 +1,4 @@
-"""One attempt's stored values on their way to the broker (``value_channel.py``)."""
+"""One attempt's stored values on their way to the broker (``held_writes.py``)."""
 
 from __future__ import annotations
 
@@ -34,6 +34,10 @@ class ValueOutbox:
     callbacks: list[Callable[[TqError | None], None]] = attrs.Factory(list)
     sent_for: int = 0
     failure: TqError | None = None
+
+    def acknowledge(self, error: TqError | None) -> None:
+        self.unacknowledged -= 1
+        self.failure = self.failure or error
 
 
 def too_many_values(name: str | None = None, log: LogCapture | None = None) -> InvalidRequest:

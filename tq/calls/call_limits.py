@@ -9,7 +9,7 @@ from typing import Any
 
 import attrs
 
-from tq.attempt.limit_requests import Uses
+from tq.attempt.requests import Uses
 from tq.calls.arguments import Parameters
 from tq.calls.key_mistakes import check_computed_key, check_fixed_key
 from tq.calls.limit import Limit, about, to_limits

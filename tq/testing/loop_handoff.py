@@ -32,7 +32,7 @@ import attrs
 from tq.attempt.outcomes import LimitsMissing
 from tq.errors import InternalError, ResourceFailed
 from tq.protocol.outcomes import AttemptOutcome
-from tq.testing.progress import PostingChannel
+from tq.testing.channels import PostingChannel
 from tq.testing.runtime import MONOTONIC_START_MS, SimRuntime
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.resources import Factory, create_async_resources

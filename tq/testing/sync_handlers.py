@@ -13,7 +13,7 @@ from tq.durable.replay.branches import run_in_new_branch
 from tq.errors import WaitTimeout
 from tq.protocol.outcomes import AttemptOutcome
 from tq.runtime.asyncio_loop import without_running_loop
-from tq.testing.progress import Drive, DrivingChannel, RemainingTime
+from tq.testing.channels import Drive, DrivingChannel, RemainingTime
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.executors.invoke import invoke

@@ -20,16 +20,15 @@ from uuid import UUID
 import attrs
 import trio
 
-from tq.attempt.inputs import Inputs, PageCallback
-from tq.attempt.limit_requests import LimitCallback, LimitRequest
+from tq.attempt.inputs import Inputs
 from tq.attempt.outcomes import MISMATCHED, STOPPED_OUTCOME
-from tq.attempt.state import AttemptState, CheckpointCallback, LogCallback, Row, WriteCallback
+from tq.attempt.requests import Acquire, AppendSteps, Callback, FetchPage, ReadLog, Request, Settle
+from tq.attempt.state import AttemptState
 from tq.durable.run import StepLog
 from tq.errors import InvalidState, ResourceFailed, StaleFence
 from tq.model.divergence import Divergence
 from tq.model.enums import FAIL
 from tq.model.exported_history import ExportedHistory, ExportedUndo
-from tq.model.value_record import ValueWrite
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.system import RealClock
 from tq.worker.context import AttemptContext
@@ -125,17 +124,15 @@ class _DryRunChannel:
         clock = RealClock()
         self.now_ms, self.wall_ms = clock.monotonic_ms, clock.wall_ms
 
-    def report_progress(self, context: AttemptState) -> None:
-        pass
-
-    def set_value(self, context: AttemptState, write: ValueWrite) -> None:
-        pass
-
-    def read_log(self, context: AttemptState, done: LogCallback) -> None:
-        done([])
-
-    def write_log(self, context: AttemptState, write: ValueWrite | None, is_last: bool) -> None:
-        pass
+    def send(self, context: AttemptState, request: Request, done: Callback | None = None) -> None:
+        results: dict[type, object] = {
+            ReadLog: [],
+            FetchPage: (None, None),  # As after the attempt has ended, because there is no broker to fetch from.
+            AppendSteps: InvalidState("a dry run cannot store step records"),
+        }
+        if done is not None:
+            is_limit = isinstance(request, Acquire | Settle)
+            done(StaleFence("a dry run cannot use limits") if is_limit else results.get(type(request)))
 
     def suspend(self, context: AttemptState) -> None:
         pass
@@ -145,21 +142,6 @@ class _DryRunChannel:
 
     def has_backlog(self) -> bool:
         return False
-
-    def save_checkpoint(self, context: AttemptState, number: int, data: bytes | None, done: CheckpointCallback) -> None:
-        done(None)
-
-    def fetch_page(
-        self, context: AttemptState, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
-    ) -> None:
-        """Respond as a real worker does after the attempt has ended, because there is no broker to fetch from."""
-        done((None, None))
-
-    def append_steps(self, context: AttemptState, number: int, rows: list[Row], done: WriteCallback) -> None:
-        done(InvalidState("a dry run cannot store step records"))
-
-    def request_limits(self, context: AttemptState, request: LimitRequest, done: LimitCallback) -> None:
-        done(StaleFence("a dry run cannot use limits"))
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""If tq is replaced on disk while a worker is running, the worker's next child process runs the other release."""
+"""If tq is replaced on disk while a worker is running, the worker postpones the tasks of child processes."""
 
 import json
 import shutil
@@ -12,7 +12,7 @@ from tq import Client
 
 
 @pytest.mark.parametrize("old", [released.PREVIOUS], ids=lambda release: release.commit, indirect=True)
-def test_worker_serves_a_child_of_another_release(sandbox, old, tmp_path):
+def test_task_waits_for_a_restart_instead_of_a_child_of_another_release(sandbox, old, tmp_path):
     broker = sandbox.broker(SETTINGS)
     use_version(broker, None)
     broker.start_ready()
@@ -31,13 +31,18 @@ def test_worker_serves_a_child_of_another_release(sandbox, old, tmp_path):
             worker.start()
             eventually("the worker is ready", lambda: client.workers() and client.limits(), worker, WAIT_S)
             install(after)
-            task = client.wait(client.submit("report", b"{}", content_type="application/json").id, timeout=WAIT_S)
-            assert json.loads(task.result) == [1_500_000, str((after / "tq").resolve())], worker.tail()
+            id = client.submit("report", b"{}", content_type="application/json").id
+            if before != after:
+                eventually("the task is postponed", lambda id=id: client.get(id).state == "scheduled", worker, WAIT_S)
+                assert "Restart the worker" in worker.log.read_text()
+                assert worker.stop(WAIT_S) == 0, worker.tail()
+                worker.start()
+            task = client.wait(id, timeout=WAIT_S)
+            assert (json.loads(task.result), task.attempt) == ([1_500_000, str((after / "tq").resolve())], 1)
             if before != after:
                 assert worker.stop(WAIT_S) == 0, worker.tail()
                 eventually("the worker has left", lambda: not client.workers(), broker, WAIT_S)
 
-        # Within this release, the frame that older workers ignore takes effect.
         id = client.submit("wait", b"{}", content_type="application/json").id
         eventually("the task is snoozed", lambda: client.get(id).state == "scheduled", worker, WAIT_S)
         assert client.explain(id).facts["snooze_error"] == "OSError: not ready"

@@ -22,7 +22,7 @@ from tq.bench.processes import Broker, Sandbox, start_all
 from tq.broker.leader.disk_watch import SAFE_WATERMARK_BYTES
 from tq.client.specs import TaskSpec
 from tq.errors import DiskFull
-from tq.worker.attempts.log_channel import LOG_DROPPED_EVENT
+from tq.worker.attempts.held_writes import LOG_DROPPED_EVENT
 
 MIB = 1 << 20
 

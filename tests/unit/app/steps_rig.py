@@ -10,7 +10,7 @@ import trio
 
 from tests.support.unchecked_histories import beginning_unchecked_histories
 from tq.app.invoke import make_handler
-from tq.attempt.state import Row, WriteCallback
+from tq.attempt.requests import AppendSteps, Request, Row, WriteCallback
 from tq.calls.definition import Definition
 from tq.errors import StaleFence
 from tq.model.enums import COMPLETE, WAIT
@@ -56,9 +56,10 @@ class DurableTaskRig:
 
     suspend_after_ms = 0
 
-    def report_progress(self, context: Context) -> None: ...
-    def save_checkpoint(self, *args: Any) -> None: ...
-    def fetch_page(self, *args: Any) -> None: ...
+    def send(self, context: Context, request: Request, done: Any = None) -> None:
+        if isinstance(request, AppendSteps):
+            self.append_steps(context, *request, done)
+
     def suspend(self, context: Context) -> None: ...
 
     def now_ms(self) -> int:

@@ -7,12 +7,13 @@ import pytest
 from tests.unit.app.steps_rig import TASK_ID, DurableTaskRig
 from tq import App, Snooze, step
 from tq.attempt.charges import AttemptCharges
-from tq.attempt.limit_requests import Acquire, Acquired, Pause, Settle, Settled
+from tq.attempt.requests import Acquire, Acquired, Pause, Settle, Settled
 from tq.model.enums import COMPLETE, LIMITED, SNOOZE
 from tq.model.named_limits import FIRST_REQUEST, PREPAID_CHARGE, TASK_CHARGE, LimitUse
 from tq.worker.context import Context
 from tq.worker.executors import pipe_protocol
 from tq.worker.executors.invoke import invoke
+from tq.worker.executors.pipe_requests import PendingRequests, decode_request
 
 app = App()
 tokens = app.limit("tokens", rate="1/s")
@@ -35,9 +36,13 @@ def spends(text: str) -> None:
 class ClosedLimits(DurableTaskRig):
     """A broker whose limits never open. Requests pass through the encoding that a child process uses."""
 
-    def request_limits(self, context, request, done):
-        (fields,) = pipe_protocol.Unpacker().feed(pipe_protocol.pack(pipe_protocol.pack_limit_request(request)))
-        self.requests.append(pipe_protocol.unpack_limit_request(fields))
+    def send(self, context, request, done):
+        if not isinstance(request, Acquire | Settle):
+            super().send(context, request, done)
+            return
+        data = []
+        PendingRequests(lambda frame: data.append(pipe_protocol.pack(frame))).send(context.fence, request)
+        self.requests.extend(map(decode_request, pipe_protocol.Unpacker().feed(*data)))
         done(Acquired(False, 60_000) if isinstance(request, Acquire) else Settled(0, 0))
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from tests.unit.worker.rig import CoreRig, create_grant, only_message
 from tq.attempt.outcomes import STOPPED_OUTCOME
+from tq.attempt.requests import AppendSteps, Checkpoint
 from tq.errors import StaleFence
 from tq.model.enums import COMPLETE, SNOOZE
 from tq.protocol import messages as m
@@ -57,8 +58,8 @@ def test_task_is_returned_without_its_outcome_once_its_subprocesses_have_ended(o
 def test_checkpoint_is_sent_but_step_record_is_rejected() -> None:
     rig, attempt = outlast_drain()
     results: list[Any] = []
-    rig.core.side_channel.append_steps(attempt.context, 0, [(b"partial", None, True)], results.append)
-    rig.core.side_channel.save_checkpoint(attempt.context, 1, b"epoch 7", results.append)
+    rig.core.side_channel.send(attempt.context, AppendSteps(0, [(b"partial", None, True)]), results.append)
+    rig.core.side_channel.send(attempt.context, Checkpoint(1, b"epoch 7"), results.append)
     assert list(map(type, rig.step())) == [m.Checkpoint]
     assert list(map(type, results)) == [StaleFence]
 

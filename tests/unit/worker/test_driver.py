@@ -19,7 +19,7 @@ from tq.net.options import ConnectionOptions
 from tq.protocol import messages as m
 from tq.sim.random import SeededRandom
 from tq.system import RealClock
-from tq.worker.attempts.side_channel import STEP_BATCH_TASKS
+from tq.worker.attempts.routes import STEP_BATCH_TASKS
 from tq.worker.core import WorkerState
 from tq.worker.driver import DEBUG_EVENTS, WARNING_EVENTS, WorkerDriver
 

@@ -7,12 +7,12 @@ import trio
 
 from tests.unit.worker.jobs import create_context
 from tq import App, Fatal, Retry, Stopped, current, step
+from tq.attempt.requests import AppendSteps
 from tq.protocol.outcomes import FailureBody, build_failure
 from tq.testing import memory_broker
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.final_attempt import will_retry
-from tq.worker.executors.pipe_protocol import APPEND_STEPS
-from tq.worker.executors.pipe_requests import relay
+from tq.worker.executors.pipe_requests import Relay
 
 
 def fail(error=OSError):
@@ -70,9 +70,9 @@ def test_only_the_last_line_reports_the_death(function, options, states):
 @pytest.mark.parametrize("has_progressed", [False, True])
 def test_progress_in_a_child_process_resets_the_attempt_count(has_progressed):
     context = create_context()
-    context.attempt, context.max_attempts, context.channel = 2, 2, SimpleNamespace(append_steps=lambda *_: None)
+    context.attempt, context.max_attempts, context.channel = 2, 2, SimpleNamespace(send=lambda *_: None)
     attempt = RunningAttempt(context.id_bytes, context.fence, b"", None, context)
-    relay(attempt, [].append, APPEND_STEPS, context.fence, 0, [[b"record", None, has_progressed]])
+    Relay(attempt, [].append).forward(context.fence, 0, AppendSteps(0, [(b"\0\0", None, has_progressed)]))
     assert will_retry(attempt, FailureBody.decode(build_failure("OSError", "", "").body)) is has_progressed
 
 

@@ -34,7 +34,7 @@ from tq.model.task_log import LOG_VALUE
 from tq.observability.log_format import FORMATTED
 from tq.statemachine.commands import ValuesSet
 from tq.testing import cluster, inline, memory_broker
-from tq.worker.attempts.log_channel import LOG_DROPPED_EVENT
+from tq.worker.attempts.held_writes import LOG_DROPPED_EVENT
 from tq.worker.logs.lines import capture_line
 from tq.worker.stored_log import LINES_MAX
 

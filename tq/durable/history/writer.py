@@ -15,10 +15,11 @@ from tq import limits
 from tq.attempt.checkpoints import create_loop_event
 from tq.attempt.interruptible_wait import InterruptibleWait
 from tq.attempt.outcomes import NeedsUpgrade, cluster_too_old
-from tq.attempt.state import AttemptState, RowAdder
-from tq.attempt.state import Row as Row
-from tq.attempt.state import WriteCallback as WriteCallback
-from tq.attempt.state import WriteResult as WriteResult
+from tq.attempt.requests import AppendSteps, RowAdder
+from tq.attempt.requests import Row as Row
+from tq.attempt.requests import WriteCallback as WriteCallback
+from tq.attempt.requests import WriteResult as WriteResult
+from tq.attempt.state import AttemptState
 from tq.attempt.value_outbox import too_many_values
 from tq.errors import StaleFence, TqError, Unsupported
 from tq.model import step_record
@@ -212,7 +213,7 @@ class StepWriter:
             # There is no broker, as in a unit test. Act as if every record had been stored, at time 0.
             self._on_reply((0, [0] * count))
         else:
-            join_batch = channel.append_steps(self._context, number, rows, self._on_reply)
+            join_batch = channel.send(self._context, AppendSteps(number, rows), self._on_reply)
             if size <= BATCH_BYTES and self.next_number == number + count:  # A test's channel may have responded.
                 self._join_batch = join_batch
 

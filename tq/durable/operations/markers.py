@@ -216,7 +216,7 @@ def set_value(context: DurableContext, name: str, value: Any, hint: Any, content
     elif step_log is not None:
         with step_log.writer.lock:
             step_log.ensure_values().note_step_write(name)
-    channel.set_value(context, ValueWrite(next(write_numbers), name, content_type, data))
+    channel.send(context, ValueWrite(next(write_numbers), name, content_type, data))
 
 
 def _count_name(context: DurableContext, name: str) -> None:

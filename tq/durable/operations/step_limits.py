@@ -18,8 +18,8 @@ import attrs
 
 from tq.attempt.charges import STEP_CHARGE, Charge, charges_of, describe_snooze_cause
 from tq.attempt.handoff import Handoff
-from tq.attempt.limit_requests import Acquired, LimitResponse, Settled
 from tq.attempt.outcomes import cluster_too_old
+from tq.attempt.requests import Acquired, LimitResponse, Settled
 from tq.calls.call_limits import check_with_held, to_uses
 from tq.calls.effects import Effect, Effects
 from tq.calls.limit import Limit, to_declarations

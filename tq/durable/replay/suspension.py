@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import attrs
 
 from tq import limits
-from tq.attempt.limit_requests import LimitSet, Uses, limit_set
+from tq.attempt.requests import LimitSet, Uses, limit_set
 from tq.attempt.state import AttemptState, Channel
 from tq.durable.history.rules import HistorySize
 from tq.durable.history.values import RecordedValues

@@ -1,51 +1,87 @@
-"""The requests that a handler in a child process makes to the broker, through its worker.
+"""The requests that a handler in a child process makes, through its worker.
 
-The child keeps each request's callback (``PendingRequests``). The worker passes the request to the attempt's channel,
-and replies with the request's number and a result or an error (``relay``).
+The child encodes each request and keeps its callback (``PendingRequests``). The worker passes the request to the
+attempt's channel, and replies with the request's number and a result or an error (``Relay``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable
+from functools import partial
 from itertools import count
 from typing import Any, Final, NamedTuple
 
-from tq.attempt.limit_requests import Acquire, Acquired, LimitCallback, LimitRequest, Settled
-from tq.attempt.state import Row, RowAdder, WriteCallback
+from tq.attempt.requests import (
+    Acquire,
+    Acquired,
+    AppendSteps,
+    Callback,
+    Checkpoint,
+    FetchPage,
+    Pause,
+    Progress,
+    ReadLog,
+    Request,
+    Row,
+    RowAdder,
+    Settle,
+    Settled,
+    WriteLog,
+)
 from tq.attempt.step_write import is_outcome
 from tq.errors import BrokerUnavailable, StaleFence, TqError, from_wire, to_wire
+from tq.model.manifest import LimitDeclaration
+from tq.model.named_limits import LimitUse
 from tq.model.value_record import ValueWrite
 from tq.worker.attempts.attempt import RunningAttempt
-from tq.worker.executors import pipe_protocol
-from tq.worker.executors.pipe_protocol import (
-    APPEND_STEPS,
-    CHECKPOINT,
-    CHECKPOINT_REPLY,
-    LIMIT_DETAIL,
-    LIMITS,
-    OFFER_STEP,
-    PAGE,
-    READ_LOG,
-)
+from tq.worker.executors.pipe_protocol import REPLY, REQUEST
+from tq.worker.logs.forwarding import HandleRecord
 
 Send = Callable[[list[Any]], None]
 
-REQUEST_NAMES: Final = {CHECKPOINT: "checkpoint", PAGE: "page", APPEND_STEPS: "step record", LIMITS: "limit"}
-REPLY_FIELD_COUNTS: Final = {CHECKPOINT_REPLY: 0, PAGE: 2, APPEND_STEPS: 2, LIMITS: 1}
-"""The number of fields between each reply's header and its error."""
+
+class OfferStep(NamedTuple):
+    """The record that follows an unanswered ``AppendSteps``.
+
+    If the worker can add it to that request, the reply has one more status. Otherwise, the child sends it again.
+    """
+
+    number: int
+    row: Row
 
 
-def _reply_header(kind: int, fence: int, number: int) -> tuple[int, ...]:
-    """Return the first fields of the reply to a request, which identify that request."""
-    if kind == APPEND_STEPS:  # Only the numbers of step records repeat in another attempt.
-        return kind, fence, number
-    return CHECKPOINT_REPLY if kind == CHECKPOINT else kind, number
+ChildRequest = Request | OfferStep | HandleRecord
+
+_KINDS: Final[tuple[Any, ...]] = (
+    *(Progress, Checkpoint, FetchPage, AppendSteps, ValueWrite, ReadLog, WriteLog, Acquire, Settle),
+    *(OfferStep, HandleRecord),
+)
+_NUMBERS: Final = {kind: number for number, kind in enumerate(_KINDS)}
+# CBOR turns every record into a list. These tables restore the nested records and the results.
+_FIELDS: Final[dict[type, dict[str, Callable[[Any], object]]]] = {
+    WriteLog: {"write": ValueWrite._make},
+    Settle: {"pause": Pause._make},
+    Acquire: {
+        "uses": lambda rows: tuple(map(LimitUse._make, rows)),
+        "declared": lambda rows: tuple(map(LimitDeclaration._make, rows)),
+    },
+}
+_RESULTS: Final[dict[type, Callable[[Any], object]]] = {
+    Acquire: Acquired._make,
+    Settle: Settled._make,
+    FetchPage: tuple,
+    AppendSteps: tuple,
+}
 
 
-class Pending(NamedTuple):
-    done: Callable[[Any], None]
-    decode: Callable[[list[Any]], object]
+def decode_request(frame: list[Any]) -> ChildRequest:
+    """Return the request in a REQUEST frame."""
+    kind = _KINDS[frame[3]]
+    request = kind._make(frame[4:])
+    for name, restore in _FIELDS.get(kind, {}).items():
+        if (value := getattr(request, name)) is not None:
+            request = request._replace(**{name: restore(value)})
+    return request  # type: ignore[no-any-return]
 
 
 class PendingRequests:
@@ -53,134 +89,91 @@ class PendingRequests:
 
     def __init__(self, send: Send) -> None:
         self._send = send
-        self._limit_numbers = count()
-        self._pending: dict[tuple[int, ...], Pending] = {}
+        self._numbers = count()
+        self._pending: dict[int, tuple[type, Callback]] = {}
 
-    def send(
-        self,
-        kind: int,
-        fence: int,
-        number: int,
-        arguments: Sequence[object],
-        done: Callable[[Any], None],
-        decode: Callable[[list[Any]], object] = tuple,
-    ) -> None:
-        """Send a request. ``done`` receives the decoded result or a ``TqError``."""
-        header = _reply_header(kind, fence, number)
-        self._pending[header] = Pending(done, decode)
+    def send(self, fence: int, request: ChildRequest, done: Callback | None = None) -> RowAdder | None:
+        """Implement ``Channel.send``. Raises ``BrokerUnavailable`` for a value if a handler has closed the pipe."""
+        kind, number = type(request), next(self._numbers)
+        if done is not None:
+            self._pending[number] = kind, done
         try:
-            self._send([kind, fence, number, *arguments])
+            self._send([REQUEST, fence, None if done is None else number, _NUMBERS[kind], *request])
         except OSError as error:
-            self._pending.pop(header, None)
-            name = REQUEST_NAMES[kind]
-            done(BrokerUnavailable(f"cannot send the {name} request to the worker's main process: {error}"))
+            self._pending.pop(number, None)
+            failure = BrokerUnavailable(f"cannot send a request to the worker's main process: {error}")
+            if kind is ValueWrite:
+                raise failure from error
+            if done is not None:
+                done(failure)
+        if type(request) is AppendSteps:
+            return partial(self._offer, fence, [request.number + len(request.rows)])
+        return None
 
-    def send_step_records(self, fence: int, number: int, rows: list[Row], done: WriteCallback) -> RowAdder:
-        """Send step records. The returned function offers the next one, whose fate only the reply shows."""
-        self.send(APPEND_STEPS, fence, number, [rows], done)
-        next_numbers = [number + len(rows)]
+    def _offer(self, fence: int, next_numbers: list[int], row: Row) -> bool:
+        """Offer one further record, whose fate only the reply shows."""
+        if next_numbers:
+            self.send(fence, OfferStep(next_numbers.pop(), row))
+        return False
 
-        def offer(row: Row) -> bool:
-            if next_numbers:
-                with suppress(OSError):  # The record's own request then fails.
-                    self._send([OFFER_STEP, fence, next_numbers.pop(), row])
-            return False
-
-        return offer
-
-    def send_limit_request(self, fence: int, request: LimitRequest, done: LimitCallback) -> None:
-        number = next(self._limit_numbers)
-        *arguments, detail = pipe_protocol.pack_limit_request(request)
-        if detail:
-            with suppress(OSError):  # The request itself then fails too.
-                self._send([LIMIT_DETAIL, fence, number, detail])
-        response_class = Acquired if isinstance(request, Acquire) else Settled
-        self.send(LIMITS, fence, number, arguments, done, lambda fields: response_class(*fields[0]))
-
-    def on_reply(self, frame: list[Any]) -> None:
-        header_end = -1 - REPLY_FIELD_COUNTS[frame[0]]
-        pending = self._pending.pop(tuple(frame[:header_end]), None)
-        if pending is None:
+    def on_reply(self, number: int, result: Any, error: Any) -> None:
+        if (pending := self._pending.get(number)) is None:
             return
-        *fields, error = frame[header_end:]
+        kind, done = pending
+        if not (kind is ReadLog and result is None):  # The rows may still follow.
+            self._pending.pop(number, None)
         if error is not None:
-            pending.done(from_wire(error))
+            done(from_wire(error))
         else:
-            pending.done(pending.decode(fields) if fields else None)
+            done(_RESULTS[kind](result) if kind in _RESULTS else result)
 
-    def discard_step_writes(self) -> None:
-        """Ignore the replies to the unanswered requests that store step records."""
-        for header in self._pending.copy():
-            if header[0] == APPEND_STEPS:
-                self._pending.pop(header, None)
-
-
-def relay_log(attempt: RunningAttempt, send: Send, kind: int, *arguments: Any) -> None:
-    """Forward a child's read or write of the stored log of ``attempt``."""
-    channel = attempt.context.channel
-    assert channel is not None
-    if kind == READ_LOG:
-        channel.read_log(attempt.context, lambda rows: send([READ_LOG, attempt.fence, rows]))
-    else:
-        fields, is_last = arguments
-        channel.write_log(attempt.context, fields and ValueWrite._make(fields), is_last)
+    def on_new_attempt(self) -> None:
+        """Ignore the late replies that only an earlier attempt could use."""
+        for number, (kind, _done) in self._pending.copy().items():
+            if kind in (AppendSteps, ReadLog):
+                self._pending.pop(number, None)
 
 
-def relay(attempt: RunningAttempt, send: Send, kind: int, fence: int, number: int, *arguments: Any) -> RowAdder | None:
-    """Forward the request of the child that is running ``attempt``, and ``send`` the reply when it arrives.
-
-    For step records, return the function that adds another one to their request.
-    """
-    header = _reply_header(kind, fence, number)
-
-    def reply(result: Sequence[object] | TqError | None) -> None:
-        if isinstance(result, TqError):
-            send([*header, *[None] * REPLY_FIELD_COUNTS[header[0]], to_wire(result)])
-        else:
-            fields = list(result or ())
-            send([*header, fields, None] if kind == LIMITS else [*header, *fields, None])
-
-    # Each item of a batch has its own dependency results.
-    candidates = attempt.items if attempt.items and kind == PAGE else [attempt]
-    context = next((each.context for each in candidates if each.fence == fence), None)
-    if context is None or context.channel is None:
-        ended = StaleFence(f"cannot send the {REQUEST_NAMES[kind]} request: the attempt has already ended")
-        reply((None, None) if kind == PAGE else ended)  # A page without rows has that meaning.
-    elif kind == CHECKPOINT:
-        (data,) = arguments
-        context.channel.save_checkpoint(context, number, data, reply)
-    elif kind == PAGE:
-        cursor, is_step_log = arguments
-        context.channel.fetch_page(context, number, cursor, reply, is_step_log)
-    elif kind == APPEND_STEPS:
-        (rows,) = arguments
-        context.side_state.has_child_progressed |= any(has_progressed for _row, _undo, has_progressed in rows)
-        return context.channel.append_steps(context, number, rows, reply)
-    else:
-        context.channel.request_limits(context, pipe_protocol.unpack_limit_request(list(arguments)), reply)
-    return None
-
-
-class StepRelay:
-    """Forwards one attempt's step records, so that a result and the next step's start record share a sync."""
+class Relay:
+    """Forwards the requests of one attempt, so that a step's result and the next step's start record share a sync."""
 
     def __init__(self, attempt: RunningAttempt, send: Send) -> None:
         self._attempt, self._send = attempt, send
-        self._add: RowAdder | None = None
-        self._next_number = 0
+        self._add_row: RowAdder | None = None
+        self._next_row_number = 0
         self._was_offered = False  # Whether the next record came while the previous request was unanswered.
 
-    def expects_offer(self, rows: list[Row]) -> bool:
-        """Return whether these records end with an outcome, and the handler was quick to follow the previous one."""
-        return self._was_offered and is_outcome(rows[-1])
+    def expects_offer(self, request: ChildRequest) -> bool:
+        """Return whether a request ends with a step's outcome, and the handler was quick to follow the previous one."""
+        return self._was_offered and type(request) is AppendSteps and is_outcome(request.rows[-1])
 
-    def append(self, number: int, rows: list[Row]) -> None:
-        self._was_offered &= not is_outcome(rows[-1])
-        self._next_number = number + len(rows)
-        self._add = relay(self._attempt, self._send, APPEND_STEPS, self._attempt.fence, number, rows)
+    def forward(self, fence: int, number: int | None, request: Request | OfferStep) -> None:
+        attempt, done = self._attempt, None if number is None else partial(self.reply, number)
+        # Each item of a batch has its own dependency results.
+        candidates = attempt.items if attempt.items and type(request) is FetchPage else [attempt]
+        context = next((each.context for each in candidates if each.fence == fence), None)
+        if context is not None and isinstance(request, Progress):
+            context.side_state.progress = request
+        if context is None or context.channel is None:
+            if done is not None:
+                ended = StaleFence("cannot send a request to the broker: the attempt has already ended")
+                done((None, None) if type(request) is FetchPage else ended)  # A page without rows has that meaning.
+        elif isinstance(request, OfferStep):
+            self._was_offered = True
+            if request.number == self._next_row_number and self._add_row is not None and self._add_row(request.row):
+                self._note_progress([request.row])
+        elif isinstance(request, AppendSteps):
+            self._was_offered &= not is_outcome(request.rows[-1])
+            self._next_row_number = request.number + len(request.rows)
+            self._note_progress(request.rows)
+            self._add_row = context.channel.send(context, request, done)
+        else:
+            context.channel.send(context, request, done)
 
-    def offer(self, number: int, row: Row) -> None:
-        self._was_offered = True
-        if number == self._next_number and self._add is not None and self._add(row):
-            _record, _undo, has_progressed = row
-            self._attempt.context.side_state.has_child_progressed |= has_progressed
+    def reply(self, number: int, result: object) -> None:
+        self._send(
+            [REPLY, number, None, to_wire(result)] if isinstance(result, TqError) else [REPLY, number, result, None]
+        )
+
+    def _note_progress(self, rows: list[Row]) -> None:
+        self._attempt.context.side_state.has_child_progressed |= any(has_progressed for _, _, has_progressed in rows)

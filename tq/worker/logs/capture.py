@@ -129,6 +129,18 @@ def refresh() -> None:
     output.refresh()
 
 
+def handle_foreign(logger: logging.Logger, attributes: dict[str, Any]) -> Values | None:
+    """Pass another process's record to a logger's handlers, and return the values to store instead of storing them."""
+    record = logger.makeRecord(logger.name, attributes["levelno"], "", 0, "", (), None)
+    call = _find_call(record)
+    vars(record).update(attributes)
+    results: list[Values] = []
+    if call is not None:
+        call.stamp, call.store = (record.created, record.lineno), results.append
+    logger.handle(record)
+    return results[0] if results else None
+
+
 def interrupt(error: Exception) -> NoReturn:
     """Raise ``error`` from a signal handler. Log handlers swallow exceptions, so a log call raises it again."""
     for call in _thread.calls:
@@ -294,7 +306,7 @@ class _LastHandler(logging.NullHandler):
         try:
             values = output.finish(call, record, last_resort)
             if values is not None and is_stored:
-                capture_line(values)
+                (call.store or capture_line)(values)
         except HiddenLine as reason:
             if (context := CURRENT.get(None)) is not None and context.log_capture is not None:
                 context.log_capture.warn(str(reason))

@@ -13,7 +13,7 @@ import io
 import json
 import logging
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from copy import copy
 from datetime import date
 from functools import partial
@@ -72,6 +72,7 @@ class LogCall:
         accepted: A copy of the record for each handler whose level and filters it has passed.
         is_admitted: The rate limit's decision, once it has counted the line.
         interruption: An exception from a signal handler, which a log handler may have swallowed.
+        store: Receives the line in place of the current attempt.
     """
 
     record: ref[logging.LogRecord]
@@ -83,6 +84,7 @@ class LogCall:
     accepted: dict[logging.Handler, logging.LogRecord] = attrs.Factory(dict)
     is_admitted: bool | None = None
     interruption: Exception | None = None
+    store: Callable[[Values], None] | None = None
 
     def accept(self, handler: logging.Handler, record: logging.LogRecord) -> None:
         self.accepted[handler] = snapshot = copy(record)  # The next handler's filters may change the record.

@@ -8,11 +8,11 @@ import pytest
 
 from tests.unit.app.durable.deployment import Deployment
 from tq import App, ClientMiddleware, Retry, current, group, history_size, limits, patched, sleep, step
+from tq.attempt.step_write import StepWrite
 from tq.model import step_record
 from tq.model.enums import PART_HISTORY
 from tq.model.exported_history import ExportedHistory
 from tq.testing import memory_broker
-from tq.worker.attempts import side_channel
 from tq.worker.dry_run import ReplayStatus, read_only, replay_history
 from tq.worker.handlers import LoadedApp
 
@@ -277,11 +277,11 @@ def test_start_records_use_no_capacity(monkeypatch, step_count, state):
 
 
 def test_start_record_shares_a_request_with_the_previous_result(monkeypatch):
-    app, batches, wire_items = App(runtime="asyncio"), [], side_channel._wire_items
+    app, batches, seal = App(runtime="asyncio"), [], StepWrite.seal
 
     def spy(write):
         batches.append([step_record.decode(row).kind.name for row, *_ in write.rows])
-        return wire_items(write)
+        return seal(write)
 
     @app.durable_task(name="job")
     async def job() -> None:
@@ -290,7 +290,7 @@ def test_start_record_shares_a_request_with_the_previous_result(monkeypatch):
         await asyncio.sleep(1)  # The result must not wait for the next step.
         await check("c")
 
-    monkeypatch.setattr(side_channel, "_wire_items", spy)
+    monkeypatch.setattr(StepWrite, "seal", spy)
     with memory_broker() as broker:
         broker.run(app)
         job.submit().result()

@@ -23,7 +23,7 @@ import trio.testing
 from tests.unit.app.steps_rig import DurableTaskRig, Loop, UncheckedRig
 from tq import current
 from tq.app.step import step
-from tq.attempt.state import WriteCallback
+from tq.attempt.requests import WriteCallback
 from tq.client.models import Submitted
 from tq.durable.operations.fingerprints import Fingerprint
 from tq.errors import InternalError, InvalidRequest, InvalidState, TqError

@@ -12,7 +12,7 @@ import trio.testing
 
 from tq import limits
 from tq.attempt.interrupt import interrupt
-from tq.attempt.state import CheckpointCallback
+from tq.attempt.requests import Callback, Progress, Request
 from tq.errors import InvalidRequest, PayloadTooLarge, StaleFence, TqError
 from tq.verdicts import Stopped
 from tq.worker.context import Context
@@ -22,16 +22,16 @@ class FakeChannel:
     """A channel whose checkpoints the test acknowledges explicitly."""
 
     def __init__(self) -> None:
-        self.saves: list[tuple[int, bytes | None, CheckpointCallback]] = []
+        self.saves: list[tuple[int, bytes | None, Callback]] = []
         self.words: list[Any] = []
         self.arrived = threading.Semaphore(0)
 
-    def report_progress(self, context: Context) -> None:
-        self.words.append(context.latest_progress)
-
-    def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
-        self.saves.append((number, data, done))
-        self.arrived.release()
+    def send(self, context: Context, request: Request, done: Any = None) -> None:
+        if isinstance(request, Progress):
+            self.words.append(context.latest_progress)
+        else:
+            self.saves.append((*request, done))
+            self.arrived.release()
 
     def answer(self, error: TqError | None = None) -> None:
         assert self.arrived.acquire(timeout=20)

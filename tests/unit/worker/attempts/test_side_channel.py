@@ -8,6 +8,7 @@ import pytest
 
 from tests.unit.worker.rig import CoreRig, create_grant, task_id
 from tq import limits
+from tq.attempt.requests import AppendSteps, Checkpoint
 from tq.errors import Backpressure, InternalError, InvalidRequest, SessionLost, StaleFence, TqError, to_wire
 from tq.model.reports import stale_status
 from tq.protocol import messages as m
@@ -34,7 +35,7 @@ def running(count: int = 1) -> tuple[CoreRig, list[RunningAttempt]]:
 
 
 def save(rig: CoreRig, attempt: RunningAttempt, number: int, data: bytes | None, results: CheckpointResults) -> None:
-    rig.core.side_channel.save_checkpoint(attempt.context, number, data, results)
+    rig.core.side_channel.send(attempt.context, Checkpoint(number, data), results)
 
 
 def only(messages: list[m.Message]) -> Any:
@@ -73,7 +74,7 @@ def test_burst_of_progress_wakes_the_loop_once() -> None:
     assert len(wakes) == 1
     side_channel.collect()
     assert side_channel.wake_ms(500) == 500
-    side_channel.take_messages(lambda: 1, b"s" * 16, 500)
+    side_channel.take_messages(lambda: 1, b"s" * 16, 500, [])
     assert side_channel.wake_ms(500) is None
     contexts[0].progress(51)
     assert len(wakes) == 2
@@ -246,7 +247,7 @@ def test_goaway_waits_for_checkpoints_in_flight(is_answered: bool) -> None:
 
 
 def write_step(rig: CoreRig, attempt: RunningAttempt) -> list[m.Message]:
-    rig.core.side_channel.append_steps(attempt.context, 0, [(b"record", None, False)], lambda _result: None)
+    rig.core.side_channel.send(attempt.context, AppendSteps(0, [(b"record", None, False)]), lambda _result: None)
     return rig.step()
 
 

@@ -11,22 +11,27 @@ import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from tests.unit.worker.jobs import create_context
 from tq.attempt.outcomes import STOPPED
+from tq.attempt.requests import AppendSteps, Checkpoint, Progress
 from tq.errors import StaleFence, to_wire
 from tq.model.enums import COMPLETE, FAIL
 from tq.worker.executors import pipe_protocol
 from tq.worker.executors.child import ProgressSender
+from tq.worker.executors.pipe_requests import OfferStep, PendingRequests, decode_request
 
 MODULE = "tests.unit.worker.process_handlers"
 
 
 class Wire:
-    def __init__(self, parent: int | None = None, module: str = MODULE) -> None:
+    def __init__(
+        self, parent: int | None = None, module: str = MODULE, version: str = pipe_protocol.PIPE_VERSION
+    ) -> None:
         self.socket, child_end = socket.socketpair()
         self.socket.settimeout(60)
         argv = [
@@ -38,7 +43,9 @@ class Wire:
             str(parent or os.getpid()),
         ]
         with child_end:
-            self.process = subprocess.Popen(argv, pass_fds=[child_end.fileno()])
+            self.process = subprocess.Popen(
+                argv, pass_fds=[child_end.fileno()], env={**os.environ, pipe_protocol.VERSION_VARIABLE: version}
+            )
         self._unpacker = pipe_protocol.Unpacker()
         self._frames: list[list[Any]] = []
         self.words: list[list[Any]] = []
@@ -65,8 +72,6 @@ class Wire:
             5,
             None,
             None,
-            True,
-            True,
         )
 
     def receive(self) -> list[Any]:
@@ -80,9 +85,17 @@ class Wire:
         """Return the next frame that is not a progress report. Another thread sends those, so their order varies."""
         while True:
             frame = self.receive()
-            if frame[0] != pipe_protocol.PROGRESS:
+            if frame[0] != pipe_protocol.REQUEST or not isinstance(decode_request(frame), Progress):
                 return frame
             self.words.append(frame)
+
+    def receive_request(self) -> tuple[int, Any]:
+        frame = self.receive_frame()
+        assert frame[:2] == [pipe_protocol.REQUEST, 5]
+        return frame[2], decode_request(frame)
+
+    def reply(self, number: int, result: Any = None, error: Any = None) -> None:
+        self.send(pipe_protocol.REPLY, number, result, error)
 
     def end(self) -> None:
         self.socket.close()
@@ -120,7 +133,7 @@ def test_collector_skips_tq_but_runs_for_the_app(tmp_path: Path, monkeypatch: py
 
 
 def test_child_reports_readiness_and_outcomes(wire: Wire) -> None:
-    assert wire.receive() == [pipe_protocol.READY, None, pipe_protocol.DRAIN, pipe_protocol.BACKOFF]
+    assert wire.receive() == [pipe_protocol.READY, None, pipe_protocol.PIPE_VERSION]
     for _ in range(2):
         wire.job("pid")
         assert wire.receive() == [
@@ -153,12 +166,12 @@ def test_immediate_stop_stops_or_finds_the_attempt_finished(wire: Wire) -> None:
 def test_child_sends_progress_and_checkpoints(wire: Wire) -> None:
     wire.receive()
     wire.job("keeps", b"new", b"old")
-    kind, fence, number, data = wire.receive_frame()
-    assert (kind, fence, data) == (pipe_protocol.CHECKPOINT, 5, b"new")
+    number, request = wire.receive_request()
+    assert (type(request), request.data) == (Checkpoint, b"new")
     while not wire.words:
         wire.words.append(wire.receive())
-    assert wire.words == [[pipe_protocol.PROGRESS, 5, 1, 2, "begins"]]
-    wire.send(pipe_protocol.CHECKPOINT_REPLY, number, None)
+    assert list(map(decode_request, wire.words)) == [Progress(1, 2, "begins")]
+    wire.reply(number)
     assert wire.receive_frame() == [
         pipe_protocol.OUTCOME,
         5,
@@ -172,7 +185,7 @@ def test_rejected_checkpoint_raises_in_the_handler(wire: Wire) -> None:
     wire.receive()
     wire.job("keeps", b"new")
     number = wire.receive_frame()[2]
-    wire.send(pipe_protocol.CHECKPOINT_REPLY, number, to_wire(StaleFence("gone")))
+    wire.reply(number, error=to_wire(StaleFence("gone")))
     frame = wire.receive_frame()
     assert frame[:3] == [pipe_protocol.OUTCOME, 5, FAIL]
     assert frame[3][0][:2] == ["tq.errors.StaleFence", "gone"]
@@ -184,7 +197,7 @@ def test_handler_waiting_for_a_checkpoint_can_be_stopped(wire: Wire) -> None:
     number = wire.receive_frame()[2]
     wire.send(pipe_protocol.STOP, False)
     assert wire.receive_frame()[:3] == [pipe_protocol.OUTCOME, 5, STOPPED]
-    wire.send(pipe_protocol.CHECKPOINT_REPLY, number, None)  # Nothing is waiting for this reply any more.
+    wire.reply(number)  # Nothing is waiting for this reply any more.
     wire.job("pid")
     assert wire.receive_frame()[2] == COMPLETE
 
@@ -192,13 +205,18 @@ def test_handler_waiting_for_a_checkpoint_can_be_stopped(wire: Wire) -> None:
 def test_step_reply_for_an_earlier_attempt_is_ignored(wire: Wire) -> None:
     wire.receive()
     wire.job("pays", b"700")
+    earlier, _request = wire.receive_request()
+    wire.send(pipe_protocol.STOP, True)
+    wire.reply(earlier, error=to_wire(StaleFence("gone")))
+    assert wire.receive()[:3] == [pipe_protocol.OUTCOME, 5, STOPPED]
+    wire.job("pays", b"700")
     count = 0
     for _record in ("start", "result"):
-        kind, fence, number, rows = wire.receive()
-        assert (kind, fence, number) == (pipe_protocol.APPEND_STEPS, 5, count)
-        count += len(rows)
-        wire.send(pipe_protocol.APPEND_STEPS, 4, number, 0, [], to_wire(StaleFence("gone")))
-        wire.send(pipe_protocol.APPEND_STEPS, 5, number, count, [0] * len(rows), None)
+        number, request = wire.receive_request()
+        assert request.number == count
+        count += len(request.rows)
+        wire.reply(earlier, error=to_wire(StaleFence("gone")))
+        wire.reply(number, [count, [0] * len(request.rows)])
     assert wire.receive()[:3] == [pipe_protocol.OUTCOME, 5, COMPLETE]
 
 
@@ -206,20 +224,32 @@ def test_step_reply_for_an_earlier_attempt_is_ignored(wire: Wire) -> None:
 def test_start_record_is_offered_with_the_previous_result(wire: Wire, is_accepted: bool) -> None:
     wire.receive()
     wire.job("pays-in-parts", b"2")
-    *_, first_rows = wire.receive()
-    wire.send(pipe_protocol.APPEND_STEPS, 5, 0, 7, [0] * len(first_rows), None)
-    kind, _fence, number, (_result,) = wire.receive()
-    assert (kind, number) == (pipe_protocol.APPEND_STEPS, len(first_rows))
-    *header, start = wire.receive()
-    assert header == [pipe_protocol.OFFER_STEP, 5, number + 1]
+    number, first = wire.receive_request()
+    wire.reply(number, [7, [0] * len(first.rows)])
+    number, result = wire.receive_request()
+    assert (type(result), result.number, len(result.rows)) == (AppendSteps, len(first.rows), 1)
+    _no_number, offer = wire.receive_request()
+    assert (type(offer), offer.number) == (OfferStep, result.number + 1)
 
-    wire.send(pipe_protocol.APPEND_STEPS, 5, number, 7, [0, 0] if is_accepted else [0], None)
+    wire.reply(number, [7, [0, 0] if is_accepted else [0]])
     if not is_accepted:
-        assert wire.receive() == [pipe_protocol.APPEND_STEPS, 5, number + 1, [start]]
-        wire.send(pipe_protocol.APPEND_STEPS, 5, number + 1, 7, [0], None)
-    assert wire.receive()[:3] == [pipe_protocol.APPEND_STEPS, 5, number + 2]
-    wire.send(pipe_protocol.APPEND_STEPS, 5, number + 2, 7, [0], None)
+        number, start = wire.receive_request()
+        assert start == AppendSteps(offer.number, [offer.row])
+        wire.reply(number, [7, [0]])
+    number, result = wire.receive_request()
+    assert result.number == offer.number + 1
+    wire.reply(number, [7, [0]])
     assert wire.receive()[:3] == [pipe_protocol.OUTCOME, 5, COMPLETE]
+
+
+def test_child_of_another_release_reports_that_instead_of_running_tasks() -> None:
+    wire = Wire(version="1")
+    try:
+        assert pipe_protocol.find_load_error(wire.receive())[0] == "ConfigError"
+        assert wire.process.wait(60) == 1
+    finally:
+        wire.end()
+    assert pipe_protocol.find_load_error([pipe_protocol.READY, None])[0] == "ConfigError"
 
 
 def test_progress_sender_coalesces_reports_in_order() -> None:
@@ -230,16 +260,17 @@ def test_progress_sender_coalesces_reports_in_order() -> None:
         sent.append(fields)
         arrived.release()
 
-    sender = ProgressSender(send, 0.001)
+    sender = ProgressSender(send, PendingRequests(send), 0.001)
     context = create_context()
-    context.channel = sender  # type: ignore[assignment]  # only report_progress is called
+    context.channel = SimpleNamespace(send=lambda context, _report: sender.report_progress(context))
     sender.start()
     for done in range(1, 1_000):
         context.progress(done)
-    while not sent or sent[-1][2] != 999:
+    while not sent or decode_request(sent[-1]).done != 999:
         assert arrived.acquire(timeout=20)
-    assert len(sent) < 999
-    assert [fields[2] for fields in sent] == sorted({fields[2] for fields in sent})
+    reported = [decode_request(frame).done for frame in sent]
+    assert len(reported) < 999
+    assert reported == sorted(set(reported))
     sender.stop()
     sender.join(20)
     assert not sender.is_alive()
@@ -247,9 +278,9 @@ def test_progress_sender_coalesces_reports_in_order() -> None:
 
 def test_progress_sender_waits_between_reports() -> None:
     sent = threading.Semaphore(0)
-    sender = ProgressSender(lambda _fields: sent.release(), 3_600)
+    sender = ProgressSender(print, PendingRequests(lambda _fields: sent.release()), 3_600)
     context = create_context()
-    context.channel = sender  # type: ignore[assignment]
+    context.channel = SimpleNamespace(send=lambda context, _report: sender.report_progress(context))
     sender.start()
     context.progress(1)
     assert sent.acquire(timeout=20)
@@ -284,7 +315,7 @@ def test_idle_child_closes_resources_when_the_pipe_closes(tmp_path: Path, monkey
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path), os.getcwd()]))
     wire = Wire(module="with_resource")
     try:
-        assert wire.receive() == [pipe_protocol.READY, None, pipe_protocol.DRAIN, pipe_protocol.BACKOFF]
+        assert wire.receive() == [pipe_protocol.READY, None, pipe_protocol.PIPE_VERSION]
         wire.job("t")
         assert wire.receive()[3][1] == b"made"
         wire.socket.close()

@@ -69,11 +69,11 @@ class Rig:
 
     def answer_requests(self) -> None:
         self.channel.collect()
-        for request in self.channel.take_messages(iter(range(1, 100)).__next__, bytes(16), 0):
+        for request in self.channel.take_messages(iter(range(1, 100)).__next__, bytes(16), 0, []):
             if isinstance(request, m.Checkpoint):
-                self.channel.on_checkpoint_reply(request.rid, [0] * len(request.items))
+                self.channel.on_reply(m.CheckpointReply(request.rid, 1, [0] * len(request.items)))
             elif isinstance(request, m.AppendSteps):
-                self.channel.on_steps_stored(m.AppendStepsReply(request.rid, 1, 1, [0] * len(request.items)))
+                self.channel.on_reply(m.AppendStepsReply(request.rid, 1, 1, [0] * len(request.items)))
 
     def on_finished(self, attempt: RunningAttempt, outcome: Any) -> None:
         self.answer_requests()  # A worker does this whenever an attempt finishes.

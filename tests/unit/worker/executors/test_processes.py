@@ -17,9 +17,9 @@ import trio
 
 from tests.unit.worker.jobs import OutcomeRecorder, create_attempt, request_stop
 from tests.unit.worker.process_handlers import HANDLERS
-from tq.attempt.inputs import Inputs, PageCallback
+from tq.attempt.inputs import Inputs
 from tq.attempt.outcomes import CRASHED, MISMATCHED, STOPPED, STOPPED_OUTCOME
-from tq.attempt.state import CheckpointCallback, Row, WriteResult
+from tq.attempt.requests import AppendSteps, FetchPage, Progress, Request, Row, WriteResult
 from tq.durable.replay.step_log import StepLog
 from tq.errors import ResourceFailed, StaleFence, TqError
 from tq.model.enums import COMPLETE, FAIL, UNSTARTED
@@ -94,12 +94,17 @@ class FakeChannel:
         self.words: list[Any] = []
         self._error = error
 
-    def report_progress(self, context: Context) -> None:
-        self.words.append(context.latest_progress)
-
-    def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
-        self.saves.append((context.fence, data))
-        done(self._error)
+    def send(self, context: Context, request: Request, done: Any = None) -> Any:
+        if isinstance(request, AppendSteps):
+            return self.append_steps(context, *request, done)
+        if isinstance(request, FetchPage):
+            self.fetch_page(context, request.cursor, done)
+        elif isinstance(request, Progress):
+            self.words.append(context.latest_progress)
+        else:
+            self.saves.append((context.fence, request.data))
+            done(self._error)
+        return None
 
 
 async def test_progress_and_checkpoints_use_the_attempts_channel() -> None:
@@ -209,7 +214,7 @@ async def test_remaining_dependency_results_are_fetched() -> None:
     large = b"x" * 3_000_000  # More than the pipe accepts in one write.
 
     class More(FakeChannel):
-        def fetch_page(self, context: Context, number: int, cursor: bytes, done: PageCallback, is_memory: bool) -> None:
+        def fetch_page(self, context: Context, cursor: bytes, done: Any) -> None:
             page = int.from_bytes(cursor, "big")
             row = [0, bytes(16), "completed", "text/plain", large + b"%d" % page, None]
             done(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.worker.rig import CoreRig, create_grant, only_message
+from tq.attempt.requests import AppendSteps, Checkpoint
 from tq.limits import CLAIM_WAIT_MS_MAX
 from tq.model.enums import COMPLETE
 from tq.model.manifest import Manifest
@@ -41,12 +42,12 @@ def send_outcome(rig: CoreRig) -> m.Message:
 
 
 def send_checkpoint(rig: CoreRig) -> m.Message:
-    rig.core.side_channel.save_checkpoint(start_task(rig).context, 1, b"page 7", lambda _error: None)
+    rig.core.side_channel.send(start_task(rig).context, Checkpoint(1, b"page 7"), lambda _error: None)
     return rig.expect_message(m.Checkpoint)
 
 
 def send_step(rig: CoreRig) -> m.Message:
-    rig.core.side_channel.append_steps(start_task(rig).context, 0, [(b"row", None, True)], lambda _result: None)
+    rig.core.side_channel.send(start_task(rig).context, AppendSteps(0, [(b"row", None, True)]), lambda _result: None)
     return rig.expect_message(m.AppendSteps)
 
 

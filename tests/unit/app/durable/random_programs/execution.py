@@ -15,7 +15,7 @@ from tests.unit.app.durable.random_programs.interpreter import CHILD_QUEUE, EXEC
 from tests.unit.app.durable.random_programs.runtimes import AsyncioRuntime, Runtime, ThreadRuntime, TrioRuntime
 from tests.unit.statemachine.driver import id_of
 from tq import current
-from tq.attempt.state import Row, WriteCallback
+from tq.attempt.requests import AppendSteps, Request, Row, WriteCallback
 from tq.client import specs
 from tq.errors import StaleFence
 from tq.model import signal_record, step_record
@@ -207,9 +207,9 @@ class Execution:
         return self._has_backlog
 
     def suspend(self, context: Context) -> None: ...
-    def report_progress(self, context: Context) -> None: ...
-    def save_checkpoint(self, *args: Any) -> None: ...
-    def fetch_page(self, *args: Any) -> None: ...
+    def send(self, context: Context, request: Request, done: Any = None) -> None:
+        if isinstance(request, AppendSteps):
+            self.append_steps(context, *request, done)
 
     # ---- Steps and other clients -----------------------------------------------------------------------
 

@@ -4,6 +4,7 @@ import pytest
 
 from tests.unit.worker.rig import CoreRig, create_grant, only_message
 from tq.attempt.outcomes import outcome_of_crash, outcome_of_result
+from tq.attempt.requests import READ_WAIT_MS, ReadLog, WriteLog
 from tq.errors import (
     Backpressure,
     BrokerUnavailable,
@@ -18,7 +19,8 @@ from tq.model.enums import COMPLETE, State
 from tq.model.task_log import LOG_VALUE
 from tq.model.value_record import ValueWrite
 from tq.protocol import messages as m
-from tq.worker.attempts.log_channel import LOG_DROPPED_EVENT, READ_RETRY_MS, READ_WAIT_MS, WRITE_DELAY_MS
+from tq.worker.attempts.held_writes import LOG_DROPPED_EVENT, WRITE_DELAY_MS
+from tq.worker.attempts.side_channel import READ_RETRY_MS
 
 GRANT_INDEX = 5  # The rig's claim replies have this index.
 
@@ -30,7 +32,7 @@ def start(**limits):
 
 
 def write(attempt, number, *, is_last=False):
-    attempt.context.channel.write_log(attempt.context, ValueWrite(number, LOG_VALUE, "x", b"x"), is_last)
+    attempt.context.channel.send(attempt.context, WriteLog(ValueWrite(number, LOG_VALUE, "x", b"x"), is_last))
 
 
 def numbers(messages):
@@ -41,7 +43,7 @@ def numbers(messages):
 @pytest.mark.parametrize("is_connected", [True, False])
 def test_unanswered_read_lets_the_task_start_and_can_still_arrive(timeout_ms, wait_ms, is_connected):
     (rig, attempt), answers = start(timeout_ms=timeout_ms), []
-    attempt.context.channel.read_log(attempt.context, answers.append)
+    attempt.context.channel.send(attempt.context, ReadLog(), answers.append)
     read = only_message(rig.step(), m.GetValues)
     assert (read.name, read.min_index) == (LOG_VALUE, GRANT_INDEX)
     if not is_connected:
@@ -61,7 +63,7 @@ def test_unanswered_read_lets_the_task_start_and_can_still_arrive(timeout_ms, wa
 @pytest.mark.parametrize("error", [PermissionDenied, Unsupported, InternalError, RateLimited, Backpressure])
 def test_rejected_read_is_not_repeated_and_does_not_pause_the_worker(error):
     (rig, attempt), answers = start(), []
-    attempt.context.channel.read_log(attempt.context, answers.append)
+    attempt.context.channel.send(attempt.context, ReadLog(), answers.append)
     assert rig.reject(only_message(rig.step(), m.GetValues).rid, error("no")) == []
     assert (answers, rig.events()[-1]) == ([None], LOG_DROPPED_EVENT)
     rig.core.on_finished(attempt, outcome_of_result("", None))
@@ -71,7 +73,7 @@ def test_rejected_read_is_not_repeated_and_does_not_pause_the_worker(error):
 @pytest.mark.parametrize("error", [BrokerUnavailable, NotLeader])
 def test_read_is_repeated_during_an_outage_without_pausing_the_worker(error):
     (rig, attempt), answers = start(), []
-    attempt.context.channel.read_log(attempt.context, answers.append)
+    attempt.context.channel.send(attempt.context, ReadLog(), answers.append)
     assert rig.reject(only_message(rig.step(), m.GetValues).rid, error("no", retry_after=60)) == []
     write(attempt, 1, is_last=True)
     assert numbers(rig.step()) == [1]
@@ -107,7 +109,7 @@ def test_rejected_write_is_dropped_unless_the_leader_has_changed(error, resent):
     rig.core.on_disconnected()
     rig.connect()
     assert numbers([*messages, *rig.step()]) == resent
-    assert rig.core.side_channel.logs.is_in_use == bool(resent)
+    assert sum(map(len, rig.core.side_channel.queues)) == len(resent)
 
 
 def test_outage_keeps_only_the_latest_write():

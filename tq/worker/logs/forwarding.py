@@ -1,0 +1,133 @@
+"""Passes the records of an embedded worker's child process to the application's handlers.
+
+A child imports the app's modules, but does not run the code that configures ``logging`` in ``main()``. If a record's
+logger has no handler in the child, the application's process handles the record, and returns the line to store. The log
+call waits for that, so the application's redaction applies, and a crash loses no line.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Callable
+from contextvars import Context
+from typing import Any, Final, NamedTuple
+
+from tq.attempt.log_capture import render_line
+from tq.attempt.requests import Callback
+from tq.observability.log_format import FORMATTED, Values, safe_str
+from tq.protocol.outcomes import replace_surrogates
+from tq.util.interrupt_safe import Event
+from tq.util.running_task import unrecorded_logging
+from tq.worker.context import CURRENT, AttemptContext
+from tq.worker.logs import capture
+from tq.worker.logs.redaction import LogCall
+
+FORWARDED: Final = "forwarded"  # In place of a child's log format.
+REPLY_WAIT_S: Final = 30.0  # A thread that logs after its attempt has ended gets no reply.
+RECORD_CHARS_MAX: Final = 256 * 1024
+_FORMATTER: Final = logging.Formatter()
+
+
+class HandleRecord(NamedTuple):
+    """A child's request to handle a record, whose attributes are JSON. The result is the line to store, or None."""
+
+    attributes: str
+    keeps_end: bool
+
+
+# ---- the application's process -----------------------------------------------------------------------
+
+
+def describe_levels() -> str:
+    """Return the loggers' levels, which keep a child from creating the records that no handler would get."""
+    loggers = [each for each in logging.root.manager.loggerDict.copy().values() if isinstance(each, logging.Logger)]
+    return json.dumps({"": logging.root.level} | {each.name: each.level for each in loggers if each.level})
+
+
+def handle_record(context: AttemptContext, request: HandleRecord) -> str | None:
+    """Handle a child's record as if the task had logged it here. This may block."""
+    attributes = json.loads(request.attributes)
+    if isinstance(attributes["args"], list):
+        attributes["args"] = tuple(attributes["args"])
+    logger = logging.getLogger(attributes["name"])
+    if not logger.isEnabledFor(attributes["levelno"]):
+        return None
+
+    def handle() -> Values | None:
+        CURRENT.set(context)
+        with unrecorded_logging():  # Only the child has the task's step history.
+            return capture.handle_foreign(logger, attributes)
+
+    try:
+        values = Context().run(handle)
+    except Exception:  # noqa: BLE001 - the application's filter must not stop the worker
+        logging.NullHandler().handleError(logging.makeLogRecord({"name": logger.name}))
+        return None
+    return None if values is None else replace_surrogates(render_line(0, values, keeps_end=request.keeps_end))
+
+
+# ---- the child process -------------------------------------------------------------------------------
+
+
+class Forwarder(capture.Output):
+    """The output of a child process."""
+
+    def __init__(self) -> None:
+        self._send: Callable[[HandleRecord, Callback], bool] = lambda _request, _done: False
+
+    def start(self, levels: str, send: Callable[[HandleRecord, Callback], bool]) -> None:
+        """Start forwarding after the app's import. ``send`` returns False unless an attempt is running."""
+        self._send = send
+        for name, level in json.loads(levels).items():
+            logging.getLogger(name).setLevel(level)
+
+    def covers(self, logger_name: str) -> bool:
+        return True
+
+    def finish(self, call: LogCall, record: logging.LogRecord, last_resort: logging.Handler | None) -> Values | None:
+        if call.handlers:
+            return super().finish(call, record, last_resort)
+        context, replied = CURRENT.get(None), Event()
+        lines: list[object] = []
+
+        def done(line: object) -> None:
+            lines.append(line)
+            replied.set()
+
+        keeps_end = context is not None and context.log_capture is not None and context.log_capture.is_stored
+        if self._send(HandleRecord(_encode(record), keeps_end), done):
+            # tq may log while it holds a lock that the thread which receives the reply needs.
+            replied.wait(0 if record.name.startswith("tq.") else REPLY_WAIT_S)
+        elif last_resort is not None and record.levelno >= last_resort.level:
+            last_resort.handle(record)
+        return {FORMATTED: lines[0]} if lines and isinstance(lines[0], str) else None
+
+
+def _encode(record: logging.LogRecord) -> str:
+    """Return a record's attributes. Filters may mask an argument, so those stay separate if JSON allows."""
+    attributes: dict[str, Any] = {safe_str(name): value for name, value in vars(record).items()}
+    attributes["exc_info"] = None
+    if record.exc_info and not record.exc_text:
+        attributes["exc_text"] = _FORMATTER.formatException(record.exc_info)
+    message = record.getMessage()
+    for name, value in attributes.items():
+        try:
+            attributes[name] = json.loads(json.dumps(value, default=safe_str))
+        except TypeError, ValueError, RecursionError:
+            attributes[name] = safe_str(value)
+    if not isinstance(attributes["msg"], dict) and _try_format(attributes["msg"], attributes["args"]) != message:
+        attributes |= {"msg": message, "args": []}
+    text = json.dumps(attributes)
+    if len(text) <= RECORD_CHARS_MAX:
+        return text
+    # A part of a secret might escape the application's redaction, so the record is not shortened.
+    attributes = {name: value for name, value in attributes.items() if name in ("name", "levelno", "levelname")}
+    return json.dumps(attributes | {"msg": f"tq: dropped a log record of {len(text):,} characters", "args": []})
+
+
+def _try_format(template: object, args: object) -> str | None:
+    try:
+        return str(template) % (tuple(args) if isinstance(args, list) else args) if args else str(template)
+    except KeyError, TypeError, ValueError:
+        return None
