@@ -21,7 +21,7 @@ UNIX_ONLY = [
     "tq/broker/embedded/*",
     "tq/broker/run.py",
     "tq/broker/server/*",
-    "tq/cli/provisioning/file_owner.py",
+    "tq/cli/provisioning/node_access.py",
     "tq/contrib/celery_transport/main_process.py",
     "tq/contrib/celery_transport/task_runner.py",
     "tq/contrib/celery_transport/time_limits.py",

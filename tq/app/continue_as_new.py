@@ -21,7 +21,7 @@ from tq.client.validation import check_integer, duration_ms
 from tq.durable.context import CURRENT
 from tq.errors import InvalidRequest, NotInHandler, PayloadTooLarge
 from tq.model.handover_record import IDS_MAX
-from tq.model.run_options import RunOptions
+from tq.model.reports import RunOptions
 from tq.util.running_task import CURRENT_STEP
 lazy from tq.durable.operations.continuation import ContinueAsNew, request_continuation
 

@@ -19,9 +19,8 @@ from tq import limits
 from tq.attempt.requests import Uses
 from tq.errors import NOT_AGAIN, PayloadTooLarge, TqError
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, SNOOZE, WAIT
-from tq.model.failure_facts import FATAL_REASON, REASON_CHARS_MAX, FailureFacts
 from tq.model.named_limits import uses_to_wire
-from tq.model.reports import LimitedBody
+from tq.model.reports import FATAL_REASON, NO_RETRY_REASON_CHARS_MAX, FailureFacts, LimitedBody
 from tq.protocol import outcomes
 from tq.protocol.outcomes import (
     CONTENT_TYPE_RULE,
@@ -257,7 +256,7 @@ def _classify_error(error: BaseException, give_up_on: Callable[[BaseException], 
     facts = None
     if give_up_reason and isinstance(give_up_reason, str):
         trace = f"{trace.rstrip()}\n{NOT_AGAIN}{give_up_reason}\n"
-        facts = FailureFacts(" ".join(replace_surrogates(give_up_reason[:REASON_CHARS_MAX]).splitlines()))
+        facts = FailureFacts(" ".join(replace_surrogates(give_up_reason[:NO_RETRY_REASON_CHARS_MAX]).splitlines()))
     if isinstance(decisive, Fatal) and decisive.needs_newer_code:
         after_ms = NEWER_CODE_WAIT_MS
     failure = FailureBody(

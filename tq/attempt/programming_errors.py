@@ -8,7 +8,7 @@ from tq import limits
 from tq.attempt.outcomes import MiddlewareFailed
 from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.model.enums import FAIL
-from tq.model.failure_facts import FailureFacts
+from tq.model.reports import FailureFacts
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.verdicts import Verdict, deciding, parts_of
 

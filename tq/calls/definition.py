@@ -11,7 +11,7 @@ from tq.calls.arguments import Parameters
 from tq.calls.identity import ArgumentRule
 from tq.calls.resource_marker import requested_resources
 from tq.errors import ConfigError, InvalidRequest
-from tq.model.input_markers import GROUP_MARKERS
+from tq.model.workflow_parts import GROUP_MARKERS
 from tq.serialization.annotations import SignatureProxy
 from tq.serialization.codecs import Codec, Hints, JsonCodec
 from tq.serialization.coercion import encode_coercing

@@ -23,7 +23,7 @@ from tq.client.models import TaskInfo
 from tq.client.specs import After, TaskSpec, with_dependencies
 from tq.errors import InvalidRequest
 from tq.model.enums import PROMISE_KEY_HEADER
-from tq.model.input_markers import GROUP_MARKERS, KEEP_FAILED_MARKER, SKIP_FAILED_MARKER
+from tq.model.workflow_parts import GROUP_MARKERS, KEEP_FAILED_MARKER, SKIP_FAILED_MARKER
 from tq.util.user_keys import KeyValue, as_key
 
 Encoded = tuple[str, bytes]

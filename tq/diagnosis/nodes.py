@@ -11,9 +11,8 @@ import attrs
 from tq import limits
 from tq.diagnosis import rules
 from tq.diagnosis.findings import Finding, Problem, Remedy, Severity
-from tq.model.catch_up import list_waiting_for_snapshot
 from tq.model.enums import RejectionKind, join_names
-from tq.model.status import ClusterStatus, JoiningNode, NodeStatus, PeerStates, WarningLevel
+from tq.model.status import ClusterStatus, JoiningNode, NodeStatus, PeerStates, WarningLevel, list_waiting_for_snapshot
 from tq.observability.progress import format_progress
 from tq.util.quantities import pluralize
 from tq.util.suggested_commands import is_embedded

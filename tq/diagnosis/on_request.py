@@ -13,7 +13,7 @@ from tq.diagnosis.findings import Finding, Rule, Severity
 from tq.diagnosis.nodes import find_rejection, is_embedded_queue, list_newcomers
 from tq.diagnosis.retention import check_retention
 from tq.errors import Conflict, PermissionDenied, TqError
-from tq.model.declaration_notes import DeclarationNote
+from tq.model.manifest import DeclarationNote
 from tq.model.status import ClusterStatus
 
 if TYPE_CHECKING:

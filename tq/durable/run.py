@@ -24,9 +24,8 @@ from tq.durable.replay.step_log import StepLog
 from tq.durable.replay.warnings import warn_snooze_after_final_error
 from tq.model import handover_record, step_record
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, SNOOZE, WAIT
-from tq.model.failure_facts import FailureFacts
 from tq.model.legacy_text import REPLAYED_ERROR
-from tq.model.reports import LimitedBody
+from tq.model.reports import FailureFacts, LimitedBody
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.util.event_loop import current_loop_library
 from tq.verdicts import Stopped

@@ -17,12 +17,22 @@ Decoding does not validate. ``protocol/fields.py`` validates requests, and ``sta
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from tq import limits
+from tq.errors import InvalidRequest
 from tq.model.enums import Reason, ReportOutcome
-from tq.model.failure_facts import FailureFacts
 from tq.model.positions import FAIL_FACTS, FAIL_IS_SHARED
+from tq.model.task_spec import check_retry
 from tq.model.views import AttemptError
+
+FAILURE_FACTS_FEATURE: Final = "failure_facts"
+"""The broker feature that allows a FAIL outcome to carry ``FailureFacts``."""
+NO_RETRY_REASON_CHARS_MAX: Final = 1_000
+FATAL_REASON: Final = "its handler raised Fatal"
+"""The ``no_retry_reason`` for a ``Fatal`` of the application. Stored failures are compared with it."""
+RUN_OPTIONS_FEATURE: Final = "run_options"
+_RUN_OPTIONS_POSITION: Final = 2
 
 
 class OutcomeItem(NamedTuple):
@@ -186,3 +196,59 @@ class Rejection(NamedTuple):
 def stale_status(state: int | None) -> ReportStatus:
     """Return the response to an attempt that does not hold its task's lease. ``state`` is None for an unknown task."""
     return Rejection(ReportOutcome.STALE, state).encode()
+
+
+class FailureFacts(NamedTuple):
+    """The facts from which ``tq explain`` tells why retries do not happen or do not help.
+
+    Attributes:
+        no_retry_reason: Why the failure is permanent, or an empty string.
+        is_replayed: Whether the error comes from the step history, so that every retry raises it again.
+    """
+
+    no_retry_reason: str = ""
+    is_replayed: bool = False
+
+
+# ---- The options that continue-as-new can change: the optional third item of a CONTINUE body ----
+
+
+class RunOptions(NamedTuple):
+    """The options of the next run, with ``retry`` in the form of a spec. None keeps an option."""
+
+    priority: int | None = None
+    timeout_ms: int | None = None
+    retry: Any = None
+
+
+def has_run_options(body: Any) -> bool:
+    """Return whether the body of a CONTINUE outcome ends with valid options."""
+    match body:
+        case [_, _, [priority, timeout_ms, retry]]:
+            return (
+                (priority is None or _is_within(priority, limits.PRIORITY_MIN, limits.PRIORITY_MAX))
+                and (timeout_ms is None or _is_within(timeout_ms, 1, limits.DURATION_MS_MAX))
+                and (retry is None or _is_retry(retry))
+            )
+    return False
+
+
+def read_run_options(body: list[Any]) -> RunOptions:
+    return RunOptions(*body[_RUN_OPTIONS_POSITION]) if has_run_options(body) else RunOptions()
+
+
+def without_run_options(body: Any) -> Any:
+    """Return the body of a CONTINUE outcome without its options. A malformed body is returned unchanged."""
+    return body[:_RUN_OPTIONS_POSITION] if has_run_options(body) else body
+
+
+def _is_within(value: Any, lowest: int, highest: int) -> bool:
+    return type(value) is int and lowest <= value <= highest
+
+
+def _is_retry(value: Any) -> bool:
+    try:
+        check_retry(value)
+    except InvalidRequest:
+        return False
+    return True

@@ -1,12 +1,15 @@
-"""The fields of the cluster status and of a node's statistics, as brokers send them.
+"""The fields of the cluster status and of a node's statistics, and what they show about nodes that are catching up.
 
 The field names are part of the wire protocol and of the JSON output. A node of another version may send more fields or
 fewer, so code that reads a peer's or a broker's report must tolerate missing ones.
+
+Catching up is judged by log indexes. A node's ``lag`` is not enough, because every follower of a busy leader lags
+slightly, and reports differ in age. Nor is ``copy``, which is a periodic sample that a new leader has not taken yet.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Literal, NotRequired, TypedDict
 
 
@@ -271,3 +274,44 @@ class NodeStats(TypedDict):
     applier: ApplierStats
     raft: RaftStats
     store: StoreStats
+
+
+# ---- Nodes that do not have the cluster's data yet ----
+
+
+def find_leader(nodes: Sequence[NodeStatus]) -> NodeStatus | None:
+    """Return the report of the leader with the highest term. A partitioned former leader may still claim the role."""
+    leaders = [node for node in nodes if node.get("reachable") and node.get("role") == "leader"]
+    return max(leaders, key=lambda node: node.get("term") or 0, default=None)
+
+
+def list_catching_up(nodes: Sequence[NodeStatus]) -> list[str]:
+    """Return the reachable nodes that need a snapshot, or have not reached the index that the leader waits for."""
+    leader = find_leader(nodes) or {}
+    targets = leader.get("catch_up_targets") or {}
+    return [
+        node["id"]
+        for node in nodes
+        if node.get("lag") and (node.get("applied") or 0) < max(targets.get(node["id"], 0), _get_base_index(leader))
+    ]
+
+
+def list_waiting_for_snapshot(nodes: Sequence[NodeStatus]) -> list[str]:
+    """Return the reachable nodes that need a snapshot, and are neither receiving nor installing one."""
+    base_index = _get_base_index(find_leader(nodes) or {})
+    return [
+        node["id"]
+        for node in nodes
+        if node.get("reachable") and (node.get("last") or 0) < base_index and not _is_getting_snapshot(node)
+    ]
+
+
+def _is_getting_snapshot(node: NodeStatus) -> bool:
+    copy = node.get("copy")
+    return node.get("snapshot") == "installs" or (copy is not None and copy["of_bytes"] is not None)
+
+
+def _get_base_index(node: NodeStatus) -> int:
+    """Return the last index that has been compacted out of a node's log."""
+    raft = node.get("raft")
+    return raft.get("base_index", 0) if raft else 0

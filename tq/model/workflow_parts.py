@@ -1,4 +1,4 @@
-"""How a submission describes the workflow that it belongs to.
+"""How a submission describes the workflow that it belongs to, and marks the parameter names of a task's inputs.
 
 A workflow's *parts* are its steps and error handlers: the tasks and groups that are not inside one of its groups. They
 are numbered in dependency order. ``tq/statemachine/workflows/records.py`` describes what the broker stores.
@@ -15,6 +15,15 @@ BATCH_PARTS_MAX: Final = limits.BATCH_TASKS_MAX + limits.BATCH_GROUPS_MAX
 PARTS_MAX: Final = 1 << 31
 DELEGATED_STRICT_GROUP: Final = "=!"
 """The parameter under which a task receives its returned group if any failed member must fail the task."""
+SKIP_FAILED_MARKER: Final = "*"
+KEEP_FAILED_MARKER: Final = "+"
+DELEGATED_MARKER: Final = "="
+"""Replaces a parameter name to mark the input as the result of a workflow that the task returned.
+
+If that workflow ends in a group, one of the ``GROUP_MARKERS`` may follow.
+"""
+GROUP_MARKERS: Final = SKIP_FAILED_MARKER + KEEP_FAILED_MARKER
+"""The prefixes of a parameter name that receives a group's results. Failed members are skipped or kept as errors."""
 
 
 class PartRole(enum.IntEnum):

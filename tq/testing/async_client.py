@@ -24,7 +24,7 @@ from tq.client.models import TaskInfo
 from tq.client.operations.tasks import Operations
 from tq.client.operations.values import TaskValues
 from tq.client.operations.watches import FinishedTask, Watch
-from tq.model.stream_buffer import StreamEntry
+from tq.model.streams import StreamEntry
 from tq.system import Random
 from tq.testing import time_skip
 from tq.testing.driver import SimulatedDriver, unwrap_reply, virtual_deadline_ms

@@ -15,8 +15,7 @@ from tq.client.operations.tasks import Operations
 from tq.client.operations.values import TaskValues
 from tq.client.operations.watches import FinishedTask, Watch
 from tq.client.sync_client import Client, Events
-from tq.model.stream_buffer import StreamEntry
-from tq.model.stream_source import Source
+from tq.model.streams import Source, StreamEntry
 from tq.testing import time_skip
 from tq.testing.async_client import SimulatedAsyncClient
 from tq.testing.driver import SimulatedDriver

@@ -32,7 +32,7 @@ from tq.broker.broker import Broker
 from tq.broker.core import periodic
 from tq.broker.leader.leases import LeaseTable
 from tq.model.enums import FINAL_STATES, State
-from tq.model.stream_buffer import StreamBuffer
+from tq.model.streams import StreamBuffer
 from tq.protocol.addresses import Address, format_address, parse_one
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.cluster import SimCluster

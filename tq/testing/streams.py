@@ -5,7 +5,7 @@ The simulation keeps all of them, so a test can read them even after the task ha
 
 from __future__ import annotations
 
-from tq.model.stream_buffer import StreamEntry
+from tq.model.streams import StreamEntry
 from tq.testing.quiescence import QUIESCENCE_MS, WaitMonitor
 from tq.testing.runtime import SimRuntime
 from tq.testing.time_skip import has_finished

@@ -9,7 +9,7 @@ from uuid import uuid4
 import pytest
 
 from tests.unit.cli.fake import ID, FakeClient, make_task, run
-from tq.cli import continuing_steps
+from tq.cli import workflow_notes
 from tq.client.models import Changed, TaskInfo
 from tq.client.operations.groups import GroupInfo
 from tq.client.operations.workflows import WorkflowInfo
@@ -64,7 +64,7 @@ def test_failed_lookup_omits_the_note(error: type[TqError]) -> None:
 
 
 def test_slow_lookup_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(continuing_steps, "LOOKUP_TIMEOUT_S", 0)
+    monkeypatch.setattr(workflow_notes, "LOOKUP_TIMEOUT_S", 0)
     has_exited = threading.Event()
 
     def look_up(*_arguments: Any, **_options: Any) -> None:

@@ -21,8 +21,7 @@ from tq.broker.core.handler_table import handles
 from tq.broker.core.requester import Requester
 from tq.broker.replica.pubsub import CHUNK_BYTES, SUBSCRIBER_COST
 from tq.errors import Backpressure
-from tq.model.stream_buffer import StreamBuffer
-from tq.model.stream_source import SOURCE_KEY_SUFFIX, Source
+from tq.model.streams import SOURCE_KEY_SUFFIX, Source, StreamBuffer
 from tq.protocol import messages as m
 from tq.system import Clock
 

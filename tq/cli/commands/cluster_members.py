@@ -43,9 +43,8 @@ from tq.diagnosis.nodes import (
     list_newcomers,
 )
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError
-from tq.model.catch_up import find_leader, list_catching_up
 from tq.model.enums import MembershipStatus, RejectionKind, join_names
-from tq.model.status import ClusterStatus, NodeStatus
+from tq.model.status import ClusterStatus, NodeStatus, find_leader, list_catching_up
 from tq.util.quantities import format_bytes
 from tq.util.shell_quote import command as quote_command
 

@@ -14,8 +14,7 @@ from tq import portability
 from tq.cli.base import Brokers, CommonOptions, Timeout, Verbose, Yes, confirm, connect, fail, get_env, reports_errors
 from tq.cli.console import print_message
 from tq.cli.options import completion
-from tq.cli.provisioning.file_owner import as_owner
-from tq.cli.provisioning.node_access import use_node_credentials
+from tq.cli.provisioning.node_access import as_owner, use_node_credentials
 from tq.errors import StorageFailed
 
 if TYPE_CHECKING:

@@ -37,9 +37,8 @@ from tq.cli.base import (
 from tq.cli.console import echo, print_message
 from tq.cli.options import completion
 from tq.errors import TqError
-from tq.model.catch_up import list_catching_up
 from tq.model.enums import join_names
-from tq.model.status import ClusterStatus, NodeStatus
+from tq.model.status import ClusterStatus, NodeStatus, list_catching_up
 from tq.protocol.addresses import parse_one
 from tq.util.shell_quote import command as quote_command
 

@@ -260,10 +260,10 @@ def _init_machines(
 
 def _adopt_single_node(machine: Machine, host: str, file: Path) -> Machine:
     """Return ``machine``, which was given as ``host``, with the existing node's configuration from ``file``."""
-    from tq.cli.provisioning import first_node
+    from tq.cli.provisioning import node_files
 
-    config = first_node.load_single_node(file)
-    machine = attrs.evolve(machine, existing_config=config, existing_hash=first_node.hash_file(file))
+    config = node_files.load_single_node(file)
+    machine = attrs.evolve(machine, existing_config=config, existing_hash=node_files.hash_file(file))
     client_port, _peer_port, _metrics_port = machine.ports
     if machine.port not in (None, client_port):
         raise typer.BadParameter(

@@ -13,7 +13,7 @@ import attrs
 from tq import limits
 from tq.auth import api_keys
 from tq.cli.commands.certs import CA_VALID_DAYS, NAME_CHARS_MAX, NODE_VALID_DAYS
-from tq.cli.provisioning import first_node, node_files
+from tq.cli.provisioning import node_files
 from tq.config import ClusterSection, LoadedConfig, PeerEntry, is_strictly_local, load, parse_address
 from tq.errors import ConfigError
 from tq.system import Random
@@ -61,7 +61,7 @@ class Machine:
     def ports(self) -> tuple[int, int, int]:
         """The client, peer and metrics ports."""
         if self.existing_config is not None:
-            return first_node.get_ports(self.existing_config, self.port)
+            return node_files.get_ports(self.existing_config, self.port)
         if self.port is None:
             return limits.PORT_CLIENT, limits.PORT_PEER, limits.PORT_METRICS
         return self.port, self.port + 1, self.port + 2
@@ -108,8 +108,8 @@ def create_shared_config(
         first_config: The configuration of a single node to expand. Its admin key and shared settings are kept.
     """
     secret = random.bytes(node_files.SECRET_BYTES).hex()
-    admin_key = b"" if first_config is None else first_node.read_admin_key(first_config.config)
-    settings = "" if first_config is None else first_node.render_kept_sections(first_config, shared_only=True)
+    admin_key = b"" if first_config is None else node_files.read_admin_key(first_config.config)
+    settings = "" if first_config is None else node_files.render_kept_sections(first_config, shared_only=True)
     return SharedConfig(
         name,
         authority.create_ca(name, now_s, CA_VALID_DAYS),
@@ -223,8 +223,8 @@ def render_config(machine: Machine, nodes: Sequence[PeerEntry], name: str) -> st
         extra_sections = f'\n[http]\nlisten = "127.0.0.1:{web_port}"  # Serves the web UI.\n'
     if machine.existing_config is not None:
         data_dir = machine.existing_config.config.node.data_dir
-        extra_sections = first_node.render_kept_sections(machine.existing_config)
-        tls_clients_line, auth_required_line = first_node.LINES_FOR_EXISTING_CLIENTS
+        extra_sections = node_files.render_kept_sections(machine.existing_config)
+        tls_clients_line, auth_required_line = node_files.LINES_FOR_EXISTING_CLIENTS
     elif machine.is_loopback:
         data_dir = "data"
         tls_clients_line = "clients = true  # Requires TLS even though the node listens only on this machine.\n"

@@ -248,7 +248,7 @@ class BulkCommand:
 
     def apply_to_ids(self, ids: list[str]) -> None:
         """Apply the action to each ID and print the resulting states."""
-        from tq.cli.failed_owners import suggest_owner_retries
+        from tq.cli.workflow_notes import suggest_owner_retries
 
         changes = self._apply_many(ids, **self.action_options)
         try:

@@ -10,7 +10,7 @@ from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, reports
 from tq.cli.console import echo
 from tq.cli.options import filters
 from tq.cli.output import render
-from tq.cli.output.steps import fetch_steps
+from tq.cli.output.task_details import fetch_steps
 
 POSITIONS_SHOWN: Final = 10
 

@@ -10,7 +10,7 @@ from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, reports
 from tq.cli.console import print_message
 from tq.cli.options import filters
 from tq.cli.output import render
-from tq.cli.output.values import print_value, to_json
+from tq.cli.output.task_details import print_value, value_to_json
 
 
 def register(app: typer.Typer) -> None:
@@ -33,7 +33,7 @@ def values(
     with connect(context, common) as client:
         seen, printed_version = client.task_values(filters.resolve_id(client, id)), 0
         if common.output is not Format.TABLE and not watch:
-            render.print_document({name: to_json(stored) for name, stored in seen.values.items()}, common.output)
+            render.print_document({name: value_to_json(stored) for name, stored in seen.values.items()}, common.output)
             return
         while True:
             for name, stored in seen.values.items():
@@ -42,7 +42,7 @@ def values(
                 if common.output is Format.TABLE:
                     print_value(name, stored)
                 else:
-                    render.print_json_line({"name": name, "value": to_json(stored), "version": stored.version})
+                    render.print_json_line({"name": name, "value": value_to_json(stored), "version": stored.version})
             if seen.ended or not watch:
                 break
             printed_version = seen.version

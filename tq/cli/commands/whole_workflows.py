@@ -13,7 +13,7 @@ from tq.cli.console import print_message
 from tq.cli.options import filters
 from tq.cli.output import render
 from tq.cli.output.changes import print_rejection, print_result_rows
-from tq.cli.output.groups import format_members
+from tq.cli.output.task_details import format_members
 from tq.client.whole_workflows import find_workflow, get_root_id
 from tq.errors import InvalidState, NotFound, TqError, WaitTimeout
 from tq.util.quantities import pluralize

@@ -14,7 +14,7 @@ from tq.cli import times
 from tq.cli.base import Brokers, get_env, is_on_command_line, reports_errors
 from tq.cli.console import print_message
 from tq.cli.numbers import make_integer_parser
-from tq.cli.options import app_path, shared
+from tq.cli.options import app_argument, shared
 from tq.cli.startup import permanent_imports
 
 
@@ -154,7 +154,7 @@ def run(
         os.environ["TQ_BROKERS"] = addresses  # For apps without their own address, also in child processes.
     access = get_env(context).access
     _export_access_options(access)
-    target = app_path.resolve_app_path(module)
+    target = app_argument.resolve_app_path(module)
     if celery:  # The worker imports tq's Celery adapter, which finds the user's app in the environment.
         os.environ["TQ_CELERY_APP"], target = target, "tq.contrib.celery_transport.task_runner"
         os.environ["TQ_CELERY_WORKER_NAME"] = name or ""

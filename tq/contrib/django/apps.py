@@ -24,9 +24,8 @@ class TqConfig(AppConfig):  # type: ignore[misc]
         """
         from tq.contrib.django.celery_outbox import patch_celery
         from tq.contrib.django.checks import check_outbox_table, check_tenant_outboxes
-        from tq.contrib.django.default_outbox import note_migration
+        from tq.contrib.django.default_outbox import find_in_outbox, note_migration
         from tq.contrib.django.outbox import install_outbox
-        from tq.contrib.django.outbox_search import find_in_outbox
 
         install_outbox()
         if find_in_outbox not in OUTBOX_SEARCHES:

@@ -1,8 +1,13 @@
-"""System checks of the outbox table."""
+"""System checks of the outbox table, and of settings and declarations that would silently have no effect.
+
+A worker also runs the checks of declarations.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+import sys
+import weakref
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from traceback import walk_stack
 from typing import Any, Final
 
@@ -13,20 +18,26 @@ from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django.tasks import task_backends
 
 from tq.contrib.automatic.django_tenants import public_schema
+from tq.contrib.django.backend_options import BACKEND_OPTIONS
 from tq.contrib.django.default_outbox import has_default_outbox
+from tq.contrib.django.discovery import find_imported_tasks
 from tq.contrib.django.real_brokers import is_testing
+from tq.contrib.django.task_options import get_options
 
 _APP: Final = "tq.contrib.django"
 _SCHEMAS_SHOWN_MAX: Final = 10
-_CONSEQUENCE: Final = (
+_TENANT_CONSEQUENCE: Final = (
     "A tenant's tasks go to the table tq_outbox in its own schema, and never run, because the relay reads only the "
     "public schema."
 )
-_HINT: Final = (
+_TENANT_HINT: Final = (
     f'List "{_APP}" only in SHARED_APPS. Existing tenants keep their tables, so move their rows to the public schema '
     'and drop the tables, as the manual\'s page "Django" shows under "django-tenants". If you run a relay '
     'for each schema, add "tq.W001" to SILENCED_SYSTEM_CHECKS instead.'
 )
+_OTHER_FRAMEWORK: Final = "django_tasks"
+"""A package whose decorator returns Django's own tasks for a tq backend, but which has separate signals."""
+_RETRY_HINT: Final = "Add `retry=Retry(max_attempts=5)` to the same options, or remove `retry_on`."
 
 
 def check_outbox_table(**_: Any) -> list[checks.CheckMessage]:
@@ -76,7 +87,7 @@ def check_tenant_outboxes(databases: Collection[str] | None = None, **_: Any) ->
         cause = f"These schemas have their own outbox: {names}."
     else:
         return []
-    return [checks.Warning(f"{cause} {_CONSEQUENCE}", hint=_HINT, id="tq.W001")]
+    return [checks.Warning(f"{cause} {_TENANT_CONSEQUENCE}", hint=_TENANT_HINT, id="tq.W001")]
 
 
 def _list_tenant_apps() -> Iterator[str]:
@@ -98,3 +109,65 @@ def _find_tenant_outboxes(connection: Any) -> list[str]:
             [public_schema()],
         )
         return [schema for (schema,) in cursor.fetchall()]
+
+
+# ---- Settings and declarations ----
+
+
+def check_declarations(
+    alias: str, options: Mapping[str, Any], scheduled_options: Iterable[tuple[Any, object]]
+) -> Iterator[checks.Error]:
+    """Check a backend's settings and the imported tasks.
+
+    ``scheduled_options`` has each scheduled Django task, with the options that it had when it was scheduled.
+    """
+    yield from _check_placement(alias, options)
+    yield from _check_retry_on(alias, options)
+    for task, scheduled in scheduled_options:
+        if scheduled != get_options(task):
+            message = f"The schedule of {task.module_path} ignores the `@options` above its `@app.cron`."
+            yield checks.Error(message, hint="Put `@app.cron` first.", id="tq.E005")
+    yield from _check_receivers()
+
+
+def _check_placement(alias: str, options: Mapping[str, Any]) -> Iterator[checks.Error]:
+    entry, location = task_backends.settings.get(alias, {}), f"TASKS[{alias!r}]"
+    for key in entry:
+        name = str(key).lower()
+        if name in BACKEND_OPTIONS and name not in options:
+            hint = f"Move it to {location}['OPTIONS'][{name!r}]."
+        elif name == "options" and "OPTIONS" not in entry and not options:
+            hint = "Rename it to 'OPTIONS'."
+        else:
+            continue
+        message = f"{location}[{key!r}] has no effect, because tq reads its options from 'OPTIONS'."
+        yield checks.Error(message, hint=hint, id="tq.E003")
+
+
+def _check_retry_on(alias: str, options: Mapping[str, Any]) -> Iterator[checks.Error]:
+    defaults = {**(options.get("task_defaults") or {}), **options.get("task", {})}
+    if "retry" in defaults:
+        return
+    declared = {path: get_options(task) for path, task in find_imported_tasks().items() if task.backend == alias}
+    # A default `retry_on` is useful as soon as one task has its own policy.
+    is_default_unused = options.get("task", {}).get("retry_on") and not any("retry" in own for own in declared.values())
+    for path, own in declared.items():
+        if (own.get("retry_on") or is_default_unused) and "retry" not in own:
+            message = f"`retry_on` has no effect on {path}, because a Django task has only one attempt by default."
+            yield checks.Error(message, hint=_RETRY_HINT, id="tq.E004")
+
+
+def _check_receivers() -> Iterator[checks.Error]:
+    if (signals := sys.modules.get(f"{_OTHER_FRAMEWORK}.signals")) is None:
+        return
+    for name in ("task_enqueued", "task_started", "task_finished"):
+        for _key, reference, *_ in getattr(signals, name).receivers:
+            receiver = reference() if isinstance(reference, weakref.ref) else reference
+            module = getattr(receiver, "__module__", "")
+            if receiver is not None and module.partition(".")[0] != _OTHER_FRAMEWORK:
+                yield checks.Error(
+                    f"{module}.{getattr(receiver, '__qualname__', receiver)} is never called for tq's tasks, because "
+                    f"it receives {_OTHER_FRAMEWORK}.signals.{name}.",
+                    hint=f"Connect it to django.tasks.signals.{name}.",
+                    id="tq.E006",
+                )

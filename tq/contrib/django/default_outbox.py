@@ -7,7 +7,8 @@ A row has its task's ID, so it is harmless if a relay sends it too.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Collection, Iterator
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
@@ -15,13 +16,14 @@ from weakref import WeakKeyDictionary, WeakSet
 import attrs
 from django.apps import apps
 from django.conf import settings
-from django.db import DEFAULT_DB_ALIAS, Error, connections
+from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 from django.db.models.signals import pre_migrate
 
 from tq.calls.interfaces import AppInterface
 from tq.client.operations.outbox import OutboxEntry, read_row
+from tq.client.operations.outbox_search import Target
 from tq.client.unknown_outcome import is_outcome_unknown
-from tq.contrib.django.async_transactions import ConnectionHandle, find_atomic_block
+from tq.contrib.django.async_transactions import ConnectionHandle, call_with_connection, find_atomic_block
 from tq.contrib.django.commit_outbox import send_request, split_into_requests
 from tq.contrib.django.outbox import MIGRATE_REMEDY, get_outbox_alias, wake_relays
 from tq.contrib.django.real_brokers import is_testing
@@ -40,6 +42,7 @@ _INSERTED_ROWS_MAX: Final = 100
 log: Final = get_submission_logger("tq.outbox")
 _UNAVAILABLE_UNTIL_MS: Final[WeakKeyDictionary[AppInterface, int]] = WeakKeyDictionary()
 _MIGRATING: Final[WeakSet[Any]] = WeakSet()  # The connections on which `migrate` is running.
+_PAGE_ROWS: Final = 200
 
 
 def has_default_outbox() -> bool:
@@ -181,3 +184,38 @@ def _list_keys(data: bytes) -> Iterator[tuple[str, str]]:
             yield "unique", spec.unique[0]
         if spec.debounce is not None:
             yield "debounce", spec.debounce[0]
+
+
+# ---- Searching for the tasks that a caller wants to cancel ----
+
+
+def find_in_outbox(targets: Collection[Target]) -> set[Target] | None:
+    """Return those of the IDs and unique keys that unsent rows have, or None if the project has no outbox."""
+    if (alias := get_relayed_alias()) is None:
+        return None
+
+    def search(connection: Any) -> set[Target]:
+        # A failed query must not break the caller's transaction.
+        with transaction.atomic(using=alias) if connection.in_atomic_block else nullcontext():
+            return set(targets).intersection(_list_targets(connection))
+
+    with suppress(Error):  # The brokers' answer stands, as it does for an outbox that tq cannot see.
+        return call_with_connection(alias, search)
+    return None
+
+
+def _list_targets(connection: Any) -> Iterator[Target]:
+    after = 0
+    while True:
+        with connection.cursor() as cursor:
+            query = f"SELECT seq, data FROM tq_outbox WHERE error IS NULL AND seq > %s ORDER BY seq LIMIT {_PAGE_ROWS}"
+            cursor.execute(query, [after])
+            rows = cursor.fetchall()
+        for _seq, data in rows:
+            specs, group_ids = read_row(bytes(data))
+            yield from group_ids
+            yield from (spec.id for spec in specs)
+            yield from (spec.unique[0] for spec in specs if spec.unique)
+        if len(rows) < _PAGE_ROWS:
+            return
+        after = rows[-1][0]

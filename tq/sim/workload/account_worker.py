@@ -14,7 +14,7 @@ import attrs
 from tq.model import signal_record, step_record
 from tq.model.divergence import Cause, Divergence
 from tq.model.enums import RUN_HEADER, Outcome, ReportOutcome
-from tq.model.run_options import RunOptions
+from tq.model.reports import RunOptions
 from tq.model.task_spec import parse
 from tq.protocol import messages as m
 from tq.protocol.grants import GrantRow, StepLogPage

@@ -31,9 +31,9 @@ import attrs
 
 from tq import limits
 from tq.model.enums import CRON_HEADER, STEP_HEADER, Reason, State
-from tq.model.failure_facts import FATAL_REASON
-from tq.model.input_markers import DELEGATED_MARKER, GROUP_MARKERS
+from tq.model.reports import FATAL_REASON
 from tq.model.task_spec import ON_DONE, parse
+from tq.model.workflow_parts import DELEGATED_MARKER, GROUP_MARKERS
 from tq.statemachine import replay_only, stored_text
 from tq.statemachine.apply_context import ReadContext
 from tq.statemachine.attempts import history

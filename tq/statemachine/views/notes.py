@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Final
 from tq import limits
 from tq.auth.permissions import QueueScope
 from tq.model import cbor
-from tq.model.declaration_notes import DeclarationNote
 from tq.model.enums import Reason, State
 from tq.model.explain_facts import is_argument_error
+from tq.model.manifest import DeclarationNote
 from tq.model.notices import NOTICE_QUEUE
 from tq.model.task_spec import parse
 from tq.statemachine.attempts.feature_queues import NEEDS_STEPS

@@ -14,8 +14,8 @@ from typing import Final
 
 from tq.errors import InvalidState, TqError
 from tq.model.enums import State
-from tq.model.input_markers import GROUP_MARKERS
 from tq.model.task_spec import ON_SUCCESS
+from tq.model.workflow_parts import GROUP_MARKERS
 from tq.statemachine import replay_only, stored_text
 from tq.statemachine.apply_context import ReadContext
 from tq.statemachine.durable import failed_waits

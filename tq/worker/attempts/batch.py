@@ -12,7 +12,7 @@ from tq.attempt.charges import AttemptCharges
 from tq.attempt.outcomes import ITEMIZED
 from tq.errors import InvalidState
 from tq.model.enums import FAIL, Reason
-from tq.model.failure_facts import FATAL_REASON
+from tq.model.reports import FATAL_REASON
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.context import AttemptContext

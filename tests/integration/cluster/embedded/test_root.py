@@ -21,7 +21,7 @@ from tq.auth import api_keys
 from tq.broker.doctor import check_node
 from tq.broker.offline.read_tasks import lock_data_dir
 from tq.broker.offline.stopped_node import open_stopped_node
-from tq.cli.provisioning.file_owner import run_as_owner
+from tq.cli.provisioning.node_access import run_as_owner
 from tq.client.cluster_identity import Match, compare
 from tq.config import load
 from tq.errors import ConfigError, DiskFull, StorageFailed
@@ -32,7 +32,7 @@ from tq.system import RealClock, RealDisk, RealRandom
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="acting as other users needs root")
 # The commands fork before they start a thread, but pytest's process already has some.
-forks = pytest.mark.filterwarnings("ignore::DeprecationWarning:tq.cli.provisioning.file_owner")
+forks = pytest.mark.filterwarnings("ignore::DeprecationWarning:tq.cli.provisioning.node_access")
 
 OWNER, THIRD = 61_701, 61_702
 TASKS = """

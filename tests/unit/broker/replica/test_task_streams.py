@@ -9,8 +9,7 @@ import pytest
 from tests.unit.broker.rig import BrokerRig, Peer, task_id
 from tq import limits
 from tq.client import specs
-from tq.model.stream_buffer import EntryKind
-from tq.model.stream_source import SOURCE_KEY_SUFFIX, Source
+from tq.model.streams import SOURCE_KEY_SUFFIX, EntryKind, Source
 from tq.protocol import messages as m
 
 STEP = b"s" * 16

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import typer
 
-from tq.cli.options.app_path import resolve_app_path
+from tq.cli.options.app_argument import resolve_app_path
 
 
 @pytest.fixture(autouse=True)

@@ -210,7 +210,7 @@ def test_cancellation_does_not_miss_a_task_in_the_outbox(broker, cancel, is_chai
 
 def test_cancellation_reaches_a_task_that_is_relayed_during_the_search(broker, monkeypatch):
     handle = commit_during_an_outage(broker, note.submit)
-    monkeypatch.setattr("tq.contrib.django.outbox_search._list_targets", lambda _: relay() or ())
+    monkeypatch.setattr("tq.contrib.django.default_outbox._list_targets", lambda _: relay() or ())
     assert handle.cancel() == "cancelled"
 
 

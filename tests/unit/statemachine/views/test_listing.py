@@ -13,7 +13,7 @@ from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq import limits
 from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.errors import InvalidRequest
-from tq.model import cursors
+from tq.model import views
 from tq.model.enums import FINAL_STATES, STATE_GROUPS, Outcome
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
@@ -330,13 +330,13 @@ def test_cursor_reports_listing_progress() -> None:
         for oldest_first in (False, True):
             (task,), cursor = queries.list_tasks(d.txn, fields, 1, None, oldest_first=oldest_first)
             assert cursor is not None
-            assert cursors.reached_ms(cursor) == task[name]
+            assert views.reached_ms(cursor) == task[name]
     born_ms = 1_790_000_000_123
     task_id = born_ms.to_bytes(6) + b"\x70" + bytes(9)  # A UUIDv7, as clients generate.
     d.execute(c.Submit([encode(Spec(task_id, "a", b"", "left"))]))
     _tasks, cursor = queries.list_tasks(d.txn, {"id_prefix": task_id.hex()[:14]}, 1, None)
     assert cursor is not None
-    assert cursors.reached_ms(cursor) == born_ms
+    assert views.reached_ms(cursor) == born_ms
 
 
 def test_payload_search_matches_escaped_text() -> None:

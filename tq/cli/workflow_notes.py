@@ -1,15 +1,20 @@
-"""The note with which ``tq cancel ID`` lists the steps of that task's workflow that it has not stopped."""
+"""Notes about the rest of a workflow, for the commands that act on one of its steps.
+
+``tq cancel ID`` lists the steps that it has not stopped. ``tq retry ID`` and ``tq explain`` name the task that has
+returned the step's workflow and has failed, because a retry of only the step does not resume it.
+"""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from tq.cli.console import escape_line, print_message
 from tq.client.whole_workflows import count_unfinished
+from tq.diagnosis.tasks import advise
 from tq.errors import InvalidState, NotFound, PermissionDenied, TqError
 from tq.model.enums import NO_PARTS
 from tq.util.quantities import pluralize
@@ -22,18 +27,19 @@ if TYPE_CHECKING:
 IDS_CHECKED_MAX: Final = 20
 STEPS_SHOWN_MAX: Final = 5
 LOOKUP_TIMEOUT_S: Final = 3.0
+NESTING_MAX: Final = 20
 
 
 def print_continuing_steps(client: Client, states: Mapping[str, str]) -> None:
     """Print a note for each workflow that continues. ``states`` has each task's state after its cancellation."""
-    notes, is_partial = collect_notes(_build_notes(client, states))
+    notes, is_partial = _collect_notes(_build_continuing_notes(client, states))
     for note in notes:
         print_message(note)
     if notes and (is_partial or len(states) > IDS_CHECKED_MAX):
         print_message("not all IDs were checked, so other workflows may continue too")
 
 
-def collect_notes(source: Iterator[str]) -> tuple[list[str], bool]:
+def _collect_notes(source: Iterator[str]) -> tuple[list[str], bool]:
     """Return the notes that ``source`` yields in time, and whether it is still looking for more.
 
     The command has already succeeded, so a lookup that fails or takes too long only omits its note.
@@ -53,7 +59,7 @@ def collect_notes(source: Iterator[str]) -> tuple[list[str], bool]:
     return notes.copy(), is_partial
 
 
-def _build_notes(client: Client, states: Mapping[str, str]) -> Iterator[str]:
+def _build_continuing_notes(client: Client, states: Mapping[str, str]) -> Iterator[str]:
     seen: set[str] = set()
     for id in islice(states, IDS_CHECKED_MAX):
         if id in seen:
@@ -67,7 +73,7 @@ def _build_notes(client: Client, states: Mapping[str, str]) -> Iterator[str]:
         except NotFound, InvalidState, PermissionDenied:  # The task is in no workflow that this key may read.
             continue
         if steps:
-            yield _format_note(id, steps, has_command=_can_cancel(client, workflow))
+            yield _format_continuing_note(id, steps, has_command=_can_cancel(client, workflow))
 
 
 def _find_continuing(client: Client, workflow: WorkflowInfo, states: Mapping[str, str]) -> list[TaskInfo]:
@@ -113,7 +119,7 @@ def _can_cancel(client: Client, workflow: WorkflowInfo) -> bool:
         return False
 
 
-def _format_note(id: str, steps: list[TaskInfo], *, has_command: bool) -> str:
+def _format_continuing_note(id: str, steps: list[TaskInfo], *, has_command: bool) -> str:
     verb = "continues" if len(steps) == 1 else "continue"
     lines = [f"{id} is part of a workflow, in which {pluralize(len(steps), 'step')} {verb}:"]
     lines += [f"  {step.id}  {step.state}  {escape_line(step.type)}" for step in steps[:STEPS_SHOWN_MAX]]
@@ -122,3 +128,35 @@ def _format_note(id: str, steps: list[TaskInfo], *, has_command: bool) -> str:
     if has_command:
         lines.append(f"to cancel the whole workflow, run `tq cancel --workflow {id}`")
     return "\n".join(lines)
+
+
+# ---- Failed owners ----
+
+
+def suggest_owner_retries(client: Client, ids: Sequence[str]) -> list[str]:
+    """Return a note for each failed task that has returned the workflow of one of the first few ``ids``."""
+    notes, _is_partial = _collect_notes(_build_owner_notes(client, ids))
+    return notes
+
+
+def _build_owner_notes(client: Client, ids: Sequence[str]) -> Iterator[str]:
+    seen: set[str] = set()
+    for id in islice(ids, IDS_CHECKED_MAX):
+        if owners := list(islice(_iter_failed_owners(client, id), NESTING_MAX)):
+            step, owner, state = owners[-1]
+            if owner not in seen:
+                seen.add(owner)
+                yield str(advise("failed_owner", {}, owner=owner, state=state, step=step))
+
+
+def _iter_failed_owners(client: Client, id: str) -> Iterator[tuple[str, str, str]]:
+    """Yield a step's ID, and the ID and state of the failed task that has returned it, from the inside out."""
+    try:
+        while (owner := client.workflow(id, enclosing=True).returned_by) is not None:
+            info = client.get(owner, parts=NO_PARTS)
+            if not info.ended or info.state == "completed":
+                return
+            yield id, owner, info.state
+            id = owner
+    except NotFound, InvalidState, PermissionDenied:  # The task is in no workflow that this key may read.
+        return
