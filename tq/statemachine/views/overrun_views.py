@@ -11,7 +11,6 @@ from tq.statemachine.attempts.overruns import list_successors
 from tq.statemachine.blockers.find import check_queue
 from tq.statemachine.blockers.kinds import QueueSlotsFull
 from tq.statemachine.limits import key_limit_record, key_limits
-from tq.statemachine.limits import key_limit_record as borrowed_keys
 from tq.statemachine.limits.definitions import read_definitions
 from tq.statemachine.limits.named_limit import NEVER, read_named_limit
 from tq.statemachine.queues import queue_settings
@@ -29,7 +28,9 @@ def is_blocking(txn: ReadTxn, overrun: Overrun, now_ms: int) -> bool:
 
 def _check_resources(txn: ReadTxn, overrun: Overrun, now_ms: int) -> Iterator[bool]:
     for id in overrun.ids_of(record.ORDER_KEY):
-        for first_id in filter(None, [key_limits.find_order_holder(txn, each) for each in borrowed_keys.both_ids(id)]):
+        for first_id in filter(
+            None, [key_limits.find_order_holder(txn, each) for each in key_limit_record.both_ids(id)]
+        ):
             first = read_task(txn, first_id)
             # Behind a task that is in its backoff, the others wait for that task.
             yield first is not None and first.state is State.PENDING

@@ -19,7 +19,6 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import PlanStore, SubmitGroups, SubmitParts
 from tq.statemachine.tasks import submit
 from tq.statemachine.workflows import parked_work, plan_creation, plans, submit_parts
-from tq.statemachine.workflows import submit_parts as repeated_requests
 from tq.statemachine.workflows.plans import Plan, StoredRequest
 from tq.store import keys
 from tq.store.tables import Table
@@ -57,7 +56,7 @@ def store_request(ctx: ApplyContext, command: PlanStore) -> object:
     ctx.counts.add(keys.COUNT_PLAN_BYTES, len(raw))
     plan = plan._replace(stored=number + 1, has_last_request=batch.is_last, progress_ms=ctx.time_ms)
     for position in exports:
-        item_id = repeated_requests.submitted_id(command, position)
+        item_id = submit_parts.submitted_id(command, position)
         actual_id = outcomes[position][SUBMIT_ITEM_ID] if outcomes[position] else item_id
         txn.put(Table.KEYS, keys.plan_export(id, item_id), actual_id)
         plan = plan._replace(has_aliases=plan.has_aliases or actual_id != item_id)
@@ -75,7 +74,7 @@ def _preview(ctx: ApplyContext, plan: Plan, command: PlanStore) -> tuple[list[An
 
     specs, groups = plan_creation.resolve_aliases(ctx, plan, command.specs, command.groups)
     if (
-        items := repeated_requests.find_repeated_items(ctx.txn, plan.workflow, SubmitParts(specs, groups=groups))
+        items := submit_parts.find_repeated_items(ctx.txn, plan.workflow, SubmitParts(specs, groups=groups))
     ) is not None:
         return items[: len(specs)], items[len(specs) :], {}
     # A group that an earlier request creates is validated as a new one, under a name that matches no other group.
