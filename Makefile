@@ -39,7 +39,7 @@ PYTEST_OPTIONS ?=
 PYTEST := $(BIN)/python -m pytest --dist=loadfile --no-loadscope-reorder --durations=20 $(PYTEST_OPTIONS)
 HOST_TESTS := tests/integration/cluster/embedded/hosts
 # These depend the most on the version of Python.
-WORKER_TESTS := tests/unit/app tests/unit/runtime tests/unit/testing tests/unit/worker \
+WORKER_TESTS := $(addprefix tests/unit/,app durable runtime serialization testing worker) \
 	$(addprefix tests/integration/cluster/,tasks/test_app.py tasks/test_durable_execution.py workers/test_timeout_stress.py \
 		workers/test_restarts.py workers/test_worker.py workers/test_worker_lifecycle.py embedded) \
 	--ignore=tests/unit/app/workflows --ignore=tests/unit/testing/test_documented.py --ignore=$(HOST_TESTS)

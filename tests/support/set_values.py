@@ -22,7 +22,7 @@ import attrs
 from pydantic import BaseModel, BeforeValidator, Field, HttpUrl, PlainSerializer, RootModel, create_model
 from typing_extensions import TypedDict
 
-from tests.unit.app.durable.deployment import Deployment
+from tests.unit.durable.deployment import Deployment
 from tq import current, step
 from tq.verdicts import Stopped
 

@@ -9,7 +9,7 @@ from contextvars import copy_context
 
 import trio
 
-from tests.unit.app.durable.virtual_time import run_without_loop
+from tests.unit.durable.virtual_time import run_without_loop
 from tq import sleep
 
 SOON_S = 0.5  # During the operation's first step or wait.

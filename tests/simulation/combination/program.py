@@ -13,7 +13,7 @@ from tests.simulation.combination.operations import OPERATIONS
 from tests.simulation.combination.setup import Release, Setup
 from tests.simulation.combination.slot import Slot
 from tests.simulation.combination.triggers import Triggers
-from tests.unit.app.durable.virtual_time import run_without_loop
+from tests.unit.durable.virtual_time import run_without_loop
 from tq import App, Finished, Retry, TqError, current, sleep
 
 MAIN = "main"  # The name of the durable task, and of its queue.

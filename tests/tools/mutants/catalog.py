@@ -30,9 +30,7 @@ MIXED_RESULTS = Mutant(
 RANDOM_SUITE = 1
 """The index of the randomized suite in a mutation's suites."""
 PACKAGE_TESTS = {
-    "app": ["tests/unit/app/durable/"],
     "statemachine": ["tests/unit/statemachine/", "tests/simulation/statemachine/test_scripts.py"],
-    "worker": ["tests/unit/worker/durable/", "tests/unit/app/durable/"],
 }
 """The tests for the mutations in a package, if they are not its directory in ``tests/unit/``."""
 

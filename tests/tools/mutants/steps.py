@@ -8,13 +8,13 @@ from tests.tools.mutants.suites import Suite, Tests
 SUITES: tuple[Suite, ...] = (
     Tests(
         (
-            "tests/unit/app/durable/test_step.py",
-            "tests/unit/app/durable/test_await_tasks.py",
-            "tests/unit/app/durable/test_replay.py",
+            "tests/unit/durable/test_step.py",
+            "tests/unit/durable/test_await_tasks.py",
+            "tests/unit/durable/test_replay.py",
             "tests/unit/testing/test_crashes.py",
         )
     ),
-    Tests(("tests/unit/app/durable/test_step_random.py", "tests/unit/app/durable/test_random_programs.py")),
+    Tests(("tests/unit/durable/test_step_random.py", "tests/unit/durable/test_random_programs.py")),
 )
 
 

@@ -18,7 +18,7 @@ SIMULATION_TESTS = ("tests/simulation/",)
 SYSTEM_TESTS = ("tests/system/",)
 HOST_TESTS = ("tests/integration/cluster/embedded/hosts/",)
 WORKER_TESTS = (
-    *(f"tests/unit/{name}/" for name in ("app", "runtime", "testing", "worker")),
+    *(f"tests/unit/{name}/" for name in ("app", "durable", "runtime", "serialization", "testing", "worker")),
     *(f"tests/integration/cluster/{name}/" for name in ("embedded", "tasks", "workers")),
 )
 HOST_PYTHONS = ("3.15",)

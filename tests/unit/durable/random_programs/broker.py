@@ -10,8 +10,8 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from tests.unit.app.durable.random_programs.runtimes import Runtime
-from tests.unit.app.durable.virtual_time import run_without_loop
+from tests.unit.durable.random_programs.runtimes import Runtime
+from tests.unit.durable.virtual_time import run_without_loop
 from tests.unit.statemachine.driver import START_MS
 from tq.client.operations.tasks import Operations
 from tq.errors import TqError

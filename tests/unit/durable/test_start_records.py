@@ -6,7 +6,7 @@ from dataclasses import make_dataclass
 
 import pytest
 
-from tests.unit.app.durable.deployment import Deployment
+from tests.unit.durable.deployment import Deployment
 from tq import App, ClientMiddleware, Retry, current, group, history_size, limits, patched, sleep, step
 from tq.attempt.step_write import StepWrite
 from tq.model import step_record

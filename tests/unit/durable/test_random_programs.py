@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from tests.unit.app.durable.random_programs.case import Case, Counts
+from tests.unit.durable.random_programs.case import Case, Counts
 
 pytestmark = [pytest.mark.usefixtures("unchecked_histories"), pytest.mark.slow]
 SCALE = 20 if os.environ.get("TQ_LONG") else 1

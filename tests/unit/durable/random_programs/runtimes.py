@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, Protocol
 import pytest
 import trio
 
-from tests.unit.app.durable.virtual_time import RUN_S_MAX, run_without_loop
+from tests.unit.durable.virtual_time import RUN_S_MAX, run_without_loop
 from tq.durable.replay import sequencer
 from tq.protocol.outcomes import AttemptOutcome
 from tq.worker.context import Context

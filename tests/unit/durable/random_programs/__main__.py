@@ -18,13 +18,13 @@ from collections import Counter
 from itertools import groupby
 from typing import NoReturn
 
-from tests.unit.app.durable.random_programs.case import Case, Counts
+from tests.unit.durable.random_programs.case import Case, Counts
 
 CPU_S_MAX = 30  # For one program. A loop that does not wait never reaches the limit on virtual time.
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m tests.unit.app.durable.random_programs", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.unit.durable.random_programs", description=__doc__)
     add = parser.add_argument
     add("--programs", type=int, default=1_000, help="stop after this many distinct programs (default: 1000)")
     add("--first-seed", type=int, default=0, help="start at this seed (default: 0)")

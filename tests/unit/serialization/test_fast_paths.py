@@ -13,7 +13,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 from tests.support.json_forms import json_codec
-from tests.unit.app.serialization.random_values import NOW, Cached, Cat, Dog, random_bulk_case, random_case
+from tests.unit.serialization.random_values import NOW, Cached, Cat, Dog, random_bulk_case, random_case
 from tq import InvalidRequest, JsonCodec
 from tq.serialization import converters, layouts, model_defaults, pydantic_models, typed_json, unchanged
 from tq.serialization.nested_values import replace_children

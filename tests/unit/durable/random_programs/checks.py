@@ -20,8 +20,8 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 
-from tests.unit.app.durable.random_programs.generator import KEYED_STEPS, Node
-from tests.unit.app.durable.random_programs.interpreter import STEP_OPTIONS
+from tests.unit.durable.random_programs.generator import KEYED_STEPS, Node
+from tests.unit.durable.random_programs.interpreter import STEP_OPTIONS
 from tq.model.divergence import Cause, Divergence
 from tq.model.step_record import Kind, StepRecord
 

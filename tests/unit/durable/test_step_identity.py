@@ -6,7 +6,7 @@ import functools
 
 import pytest
 
-from tests.unit.app.durable.deployment import Deployment, audit, both_decorators, effects, reference, sell, work
+from tests.unit.durable.deployment import Deployment, audit, both_decorators, effects, reference, sell, work
 from tq import App, Fatal, current, step
 from tq.model.divergence import Action
 from tq.model.step_record import repeated_steps

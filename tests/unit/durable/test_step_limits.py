@@ -7,8 +7,8 @@ import asyncio
 import anyio
 import pytest
 
-from tests.unit.app.durable.virtual_time import run_without_loop
 from tests.unit.app.starts import Starts
+from tests.unit.durable.virtual_time import run_without_loop
 from tq import App, Retry, Snooze, TaskFailed, current, sleep, step
 from tq.testing import cluster, memory_broker
 

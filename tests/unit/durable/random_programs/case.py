@@ -8,11 +8,11 @@ from random import Random
 
 import structlog
 
-from tests.unit.app.durable.random_programs.execution import Crashes, Execution
-from tests.unit.app.durable.random_programs.generator import WAITS, Generator
-from tests.unit.app.durable.random_programs.interpreter import STEP_OPTIONS
-from tests.unit.app.durable.virtual_time import run_in_virtual_time
 from tests.unit.app.steps_rig import Loop
+from tests.unit.durable.random_programs.execution import Crashes, Execution
+from tests.unit.durable.random_programs.generator import WAITS, Generator
+from tests.unit.durable.random_programs.interpreter import STEP_OPTIONS
+from tests.unit.durable.virtual_time import run_in_virtual_time
 
 LOOPS: tuple[Loop, ...] = ("trio", "asyncio", "thread")
 DEPLOYMENT_RATES = {"failed": 0.4, "crashed": 0.25, "suspended": 0.1}

@@ -8,7 +8,7 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.unit.app.durable.deployment import Deployment, concurrently, work
+from tests.unit.durable.deployment import Deployment, concurrently, work
 from tq import App, Retry, sleep, step
 from tq.testing import memory_broker
 from tq.worker.attempts.idle_tries import IdleTries

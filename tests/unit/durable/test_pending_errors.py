@@ -11,7 +11,7 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.unit.app.durable.deployment import (
+from tests.unit.durable.deployment import (
     Deployment,
     both_decorators,
     concurrently,

@@ -20,7 +20,7 @@ import attrs
 import pydantic
 import pytest
 
-from tests.unit.app.durable.deployment import Deployment
+from tests.unit.durable.deployment import Deployment
 from tq import App, Conflict, Retry, WaitTimeout, now, resource, sleep, step
 from tq.model import step_record
 from tq.model.divergence import Action, Cause

@@ -5,5 +5,5 @@ plays the worker of one task, using the real replay engine in virtual time (``ru
 real state machine and client methods behind it, without Raft or a network. ``checks.py`` lists what must hold, and
 ``case.py`` decides where to crash and when to deploy.
 
-Run many programs with ``python -m tests.unit.app.durable.random_programs --programs 100000``.
+Run many programs with ``python -m tests.unit.durable.random_programs --programs 100000``.
 """

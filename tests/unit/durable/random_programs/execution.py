@@ -9,10 +9,10 @@ from itertools import count
 from random import Random
 from typing import TYPE_CHECKING, Any, Literal
 
-from tests.unit.app.durable.random_programs.broker import SESSION, Broker, DirectClient
-from tests.unit.app.durable.random_programs.checks import Checker
-from tests.unit.app.durable.random_programs.interpreter import CHILD_QUEUE, EXECUTION, HANDLERS, TASKS, Failed, app
-from tests.unit.app.durable.random_programs.runtimes import AsyncioRuntime, Runtime, ThreadRuntime, TrioRuntime
+from tests.unit.durable.random_programs.broker import SESSION, Broker, DirectClient
+from tests.unit.durable.random_programs.checks import Checker
+from tests.unit.durable.random_programs.interpreter import CHILD_QUEUE, EXECUTION, HANDLERS, TASKS, Failed, app
+from tests.unit.durable.random_programs.runtimes import AsyncioRuntime, Runtime, ThreadRuntime, TrioRuntime
 from tests.unit.statemachine.driver import id_of
 from tq import current
 from tq.attempt.requests import AppendSteps, Request, Row, WriteCallback
@@ -28,7 +28,7 @@ from tq.verdicts import Stopped
 from tq.worker.context import Context
 
 if TYPE_CHECKING:
-    from tests.unit.app.durable.random_programs.case import Case
+    from tests.unit.durable.random_programs.case import Case
 
 TASK_ID = id_of(1)
 RUNS_MAX = 200

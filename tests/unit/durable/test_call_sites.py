@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests.unit.app.durable.deployment import Deployment, sell, work
+from tests.unit.durable.deployment import Deployment, sell, work
 from tq import sleep, step
 
 

@@ -9,7 +9,7 @@ from contextvars import copy_context
 
 import pytest
 
-from tests.unit.app.durable.deployment import Deployment, effects, flaky, work
+from tests.unit.durable.deployment import Deployment, effects, flaky, work
 from tq import patched, sleep
 from tq.model.enums import COMPLETE, FAIL, WAIT
 

@@ -13,8 +13,8 @@ import pytest
 import trio
 
 from tests.support.unchecked_histories import beginning_unchecked_histories
-from tests.unit.app.durable.virtual_time import run_in_virtual_time, run_on_asyncio, run_on_trio
 from tests.unit.app.steps_rig import TASK_ID, DurableTaskRig, Loop
+from tests.unit.durable.virtual_time import run_in_virtual_time, run_on_asyncio, run_on_trio
 from tq import step
 from tq.app.invoke import make_handler
 from tq.calls.definition import Definition

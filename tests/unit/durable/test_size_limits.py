@@ -1,12 +1,18 @@
 """Durable tasks whose history or waits do not fit into one message. The tests lower those limits."""
 
 import asyncio
+import importlib
+import pickle
+import pkgutil
 
 import pytest
 
-from tq import App, Retry, TaskFailed, current, first, history_size, limits, patched, sleep, step
+from tq import App, Fatal, Retry, TaskFailed, current, first, history_size, limits, patched, sleep, step
+from tq.attempt.outcomes import error_type_name, is_futile
 from tq.durable.history import writer
+from tq.durable.history.writer import BATCH_ROWS
 from tq.testing import memory_broker
+from tq.worker.attempts.routes import STEP_BATCH_TASKS
 
 HOUR = 3600
 
@@ -206,3 +212,17 @@ def test_rejected_write_ends_the_task(broker, monkeypatch, kind, bad, is_first):
     handle = job.submit()
     broker.advance(HOUR)
     assert handle.status().state in (("dead",) if "result" in kind else ("dead", "completed"))
+
+
+def test_own_permanent_errors_are_futile_under_their_stored_names() -> None:
+    """A worker of an earlier release recognizes these errors only by their former modules."""
+    for name in ("tq.durable", "tq.calls", "tq.attempt"):
+        for module in pkgutil.walk_packages(importlib.import_module(name).__path__, f"{name}."):
+            for cls in vars(importlib.import_module(module.name)).values():
+                if isinstance(cls, type) and issubclass(cls, Fatal) and cls is not Fatal:
+                    assert is_futile(error_type_name(cls))
+                    assert pickle.loads(pickle.dumps(cls)) is cls
+
+
+def test_largest_batch_of_records_fits_into_one_request() -> None:
+    assert BATCH_ROWS * STEP_BATCH_TASKS <= limits.BATCH_TASKS_MAX

@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from tests.unit.app.durable.random_programs.generator import Node
-from tests.unit.app.durable.random_programs.runtimes import ThreadRuntime
-from tests.unit.app.durable.virtual_time import run_without_loop
+from tests.unit.durable.random_programs.generator import Node
+from tests.unit.durable.random_programs.runtimes import ThreadRuntime
+from tests.unit.durable.virtual_time import run_without_loop
 from tq import App, Retry, Signal, current, first, sleep, step
 from tq.errors import TaskFailed, WaitTimeout
 from tq.verdicts import parts_of
 
 if TYPE_CHECKING:
-    from tests.unit.app.durable.random_programs.execution import Execution
+    from tests.unit.durable.random_programs.execution import Execution
 
 EXECUTION: ContextVar[Execution] = ContextVar("execution")
 CHILD_QUEUE = "children"

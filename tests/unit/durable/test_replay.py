@@ -21,8 +21,9 @@ import pytest
 import structlog
 import trio
 
-from tests.unit.app.durable import virtual_time
-from tests.unit.app.durable.deployment import (
+from tests.unit.app.steps_rig import Loop
+from tests.unit.durable import virtual_time
+from tests.unit.durable.deployment import (
     Deployment,
     audit,
     both_decorators,
@@ -34,7 +35,6 @@ from tests.unit.app.durable.deployment import (
     slow_at_first,
     work,
 )
-from tests.unit.app.steps_rig import Loop
 from tq import App, Fatal, Retry, patched, sleep, step
 from tq.errors import InvalidRequest, InvalidState
 from tq.model import cbor

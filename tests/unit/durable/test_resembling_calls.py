@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.unit.app.durable.deployment import Deployment, audit, effects, flaky, reference, work
+from tests.unit.durable.deployment import Deployment, audit, effects, flaky, reference, work
 from tq.model.divergence import Action, Cause
 
 
