@@ -49,6 +49,7 @@ class SideState:
         "is_progress_queued",
         "is_returned",
         "log_capture",
+        "may_have_log",
         "observed_errors",
         "polling_since_ms",
         "progress",
@@ -62,6 +63,7 @@ class SideState:
 
     def __init__(self) -> None:
         self.log_capture: LogCapture | None = None  # The captured log lines, or None if nothing was logged.
+        self.may_have_log = True  # False if the broker has reported that earlier attempts stored no log.
         self.progress: Progress | None = None  # The latest progress report.
         self.is_progress_queued = False  # Whether sending ``progress`` to the broker is already scheduled.
         # Whether the broker has dropped one of this task's submissions as a duplicate of this task itself. The flag

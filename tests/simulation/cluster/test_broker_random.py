@@ -74,7 +74,7 @@ def _granted_twice(patch: pytest.MonkeyPatch) -> None:
     send_grants = Connection.send_grants
     last: list[list[Any]] = []
 
-    def twice(self: Connection, rid: int, index: int, session: bytes, grants: list[Any], _waits_ms: object) -> None:
+    def twice(self: Connection, rid: int, index: int, session: bytes, grants: list[Any], *_details: object) -> None:
         if grants:
             last[:] = grants[:1]
         send_grants(self, rid, index, session, grants or list(last))

@@ -355,5 +355,5 @@ def test_log_level_tables_match_the_cores_events() -> None:
     from tq.worker import driver
 
     tables = Path(driver.__file__)
-    source = "".join(path.read_text() for path in tables.parent.rglob("*.py") if path != tables)
+    source = "".join(path.read_text() for path in tables.parents[1].rglob("*.py") if path != tables)
     assert [event for event in WARNING_EVENTS | DEBUG_EVENTS if f'"{event}"' not in source] == []

@@ -34,7 +34,7 @@ from tq.model.task_log import LOG_VALUE
 from tq.observability.log_format import FORMATTED
 from tq.statemachine.commands import ValuesSet
 from tq.testing import cluster, inline, memory_broker
-from tq.worker.attempts.held_writes import LOG_DROPPED_EVENT
+from tq.worker.attempts.held_writes import LOG_DROPPED_EVENT, HeldLogs
 from tq.worker.logs.lines import capture_line
 from tq.worker.stored_log import LINES_MAX
 
@@ -168,6 +168,24 @@ def test_concurrent_tasks_get_only_their_own_lines(runtime):
             assert words(handle) == [f"{label}0", f"{label}1", f"{label}2"]
         assert without.log() == []
         assert broker.client.task_values(without.id, name=LOG_VALUE).values == {}
+
+
+def test_only_a_task_that_has_stored_values_reads_its_log(broker, monkeypatch):
+    app, reads, limit_wait = App(), [], HeldLogs.limit_wait
+    monkeypatch.setattr(
+        HeldLogs, "limit_wait", lambda *call: reads.append(call[1].context.attempt) or limit_wait(*call)
+    )
+
+    def script(_label):
+        if current().attempt > 1:
+            log.info("try%d", current().attempt)
+        yield from fail() if current().attempt < 3 else succeed()
+
+    task = declare(app, "def", script)
+    broker.run(app)
+    handle = task.submit()
+    handle.result()
+    assert (words(handle), reads) == (["try2", "try3"], [3])
 
 
 def test_inline_stores_info_lines_and_restores_logging():

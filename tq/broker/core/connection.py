@@ -198,16 +198,14 @@ class Connection:
             head = b"\x9a" + len(items).to_bytes(4, "big")
             self._enqueue(encode_frame(reply.TYPE, b"".join((data[HEADER_BYTES:-1], head, *items))))
 
-    def send_grants(
-        self, rid: int, index: int, session: bytes, grants: list[Any], waits_ms: list[int] | None = None
-    ) -> None:
+    def send_grants(self, rid: int, index: int, session: bytes, grants: list[Any], *details: list[int] | None) -> None:
         """Reply to a worker's claim with the tasks that were leased to it (``grants``).
 
         The leases are tracked until the reply is written, so that they can be released if the connection closes first.
 
-        ``waits_ms`` tells how long each task had been ready, if the worker asked for that.
+        ``details`` are the optional fields of ``ClaimReply``.
         """
-        is_queued = self.send(ClaimReply(rid, index, grants, waits_ms))
+        is_queued = self.send(ClaimReply(rid, index, grants, *details))
         if grants and is_queued:
             # The reply is last in the buffer, so it is fully written when ``_sent_bytes`` reaches this total.
             reply_end = self._sent_bytes + self.unsent_bytes

@@ -83,6 +83,12 @@ def read_directory(txn: ReadTxn, task: t.Task) -> list[DirectoryEntry]:
     return [] if raw is None else [DirectoryEntry._make(fields) for fields in cbor.loads(raw)]
 
 
+def select_tasks_with_values(txn: ReadTxn, ids: list[bytes]) -> list[bytes]:
+    """Return those of the tasks that have stored values."""
+    by_key = {keys.value_directory(id): id for id in ids}
+    return [by_key[key] for key in txn.get_many(Table.KEYS, list(by_key))]
+
+
 def read(txn: ReadTxn, task: t.Task, name: str | None = None) -> list[list[Any]]:
     """Return ``[name, version, content type, data]`` for each of a task's values, or only for the one with ``name``."""
     return [

@@ -42,7 +42,5 @@ class Plain:
     def send_items(self, reply: m.Message, items: Sequence[bytes]) -> None:
         self.send(reply)
 
-    def send_grants(
-        self, rid: int, index: int, session: bytes, grants: list[Any], waits_ms: list[int] | None = None
-    ) -> None:
-        self.send(m.ClaimReply(rid, index, grants, waits_ms))
+    def send_grants(self, rid: int, index: int, session: bytes, grants: list[Any], *details: list[int] | None) -> None:
+        self.send(m.ClaimReply(rid, index, grants, *details))

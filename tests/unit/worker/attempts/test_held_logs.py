@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.unit.worker.rig import CoreRig, create_grant, only_message
+from tests.unit.worker.rig import CoreRig, create_grant, create_handlers, only_message
+from tq import JsonCodec
 from tq.attempt.outcomes import outcome_of_crash, outcome_of_result
 from tq.attempt.requests import READ_WAIT_MS, ReadLog, WriteLog
 from tq.errors import (
@@ -21,6 +22,7 @@ from tq.model.value_record import ValueWrite
 from tq.protocol import messages as m
 from tq.worker.attempts.held_writes import LOG_DROPPED_EVENT, WRITE_DELAY_MS
 from tq.worker.attempts.side_channel import READ_RETRY_MS
+from tq.worker.session.reports import REPORT_LINGER_MS
 
 GRANT_INDEX = 5  # The rig's claim replies have this index.
 
@@ -129,3 +131,40 @@ def test_crash_of_a_child_process_sends_the_delayed_write():
     rig.step()
     rig.core.on_finished(attempt, outcome_of_crash("WorkerCrashed", "killed"))
     assert numbers(rig.step()) == [1]
+
+
+def create_logging_rig(**options):
+    handlers = create_handlers()
+    handlers.mark_stored_log("t", JsonCodec())
+    return CoreRig(handlers=handlers, **options)
+
+
+@pytest.mark.parametrize(("with_values", "may_have_log"), [([2], [False, True]), (None, [True, True])])
+def test_claims_reply_tells_which_tasks_need_no_read(with_values, may_have_log):
+    rig = create_logging_rig()
+    claim = rig.open()
+    assert (claim.with_values, CoreRig().open().with_values) == (True, False)
+    rig.core.on_message(m.ClaimReply(claim.rid, GRANT_INDEX, [create_grant(1), create_grant(2)], None, with_values))
+    rig.step()
+    assert [attempt.context.side_state.may_have_log for attempt in rig.started] == may_have_log
+
+
+def test_claim_is_repeated_without_the_question_for_an_older_broker():
+    rig = create_logging_rig()
+    claim = rig.open()
+    (repeated,) = rig.reject(claim.rid, Unsupported("too many fields"))
+    assert (repeated.seq, repeated.with_values) == (claim.seq, False)
+
+
+@pytest.mark.parametrize("exits", [False, True])
+def test_last_writes_wait_for_the_outcomes_that_linger_and_then_precede_them(exits):
+    rig = CoreRig(concurrency=1)
+    rig.reply_with_grants(rig.open(), *map(create_grant, range(1, 6)))
+    messages = []
+    for number in (1, 2):
+        write(attempt := rig.started[-1], number, is_last=True)
+        rig.core.on_finished(attempt, outcome_of_result("", None))
+        messages += rig.step()
+    messages += rig.core.final_messages() if exits else rig.advance(REPORT_LINGER_MS)
+    logs, outcomes = [message for message in messages if isinstance(message, m.Checkpoint | m.TaskResult)]
+    assert (numbers([logs]), [item[2] for item in outcomes.items].count(COMPLETE)) == ([1, 2], 2)
