@@ -16,7 +16,7 @@ from tests.simulation.guarantees.events import EVENTS, Site
 from tq import App
 from tq.errors import ConfigError, InvalidRequest
 from tq.testing import cluster
-from tq.worker.attempts.extra_run_warnings import OVERRUN_EVENT
+from tq.worker.attempts.warnings import OVERRUN_EVENT
 
 ROWS = [(name, event) for event in EVENTS for name, guarantee in GUARANTEES.items() if event in guarantee.events]
 EXCLUSIONS = (

@@ -12,7 +12,7 @@ from tests.support.outbox import begin_outbox
 from tq import App, Conflict, InvalidRequest, InvalidState, NotFound, Priority, Retry, Unique, group
 from tq.contrib.outbox import Relay, statements
 from tq.testing import inline, memory_broker
-from tq.worker.attempts.missing_options import MISSING_OPTIONS_EVENT
+from tq.worker.attempts.warnings import MISSING_OPTIONS_EVENT
 
 HOUR = 3_600
 app = App()

@@ -20,7 +20,7 @@ from tq import (
 )
 from tq.diagnosis.tasks import suggest_for_cleanup
 from tq.testing import memory_broker
-from tq.worker.attempts.cleanup_warnings import CLEANUP_HINTS, UNDO_AFTER_EVENT
+from tq.worker.attempts.warnings import CLEANUP_HINTS, UNDO_AFTER_EVENT
 
 DAY = 24 * 3600
 

@@ -11,7 +11,7 @@ import pytest
 from tests.unit.durable.deployment import Deployment, concurrently, work
 from tq import App, Retry, sleep, step
 from tq.testing import memory_broker
-from tq.worker.attempts.idle_tries import IdleTries
+from tq.worker.attempts.side_channel import IdleTries
 
 RUNTIMES = pytest.mark.parametrize("runtime", ["trio", "asyncio"])
 

@@ -16,7 +16,7 @@ from tq import App, Retry, sleep, step
 from tq.runtime import asyncio_loop, asyncio_tasks, coroutine_stacks, frames, trio_scopes
 from tq.runtime.startup import CAPABILITIES, probe_capabilities
 from tq.testing import memory_broker
-from tq.worker.log import warn_missing_capability
+from tq.worker.logs.warnings import warn_missing_capability
 
 HOUR = 3600
 

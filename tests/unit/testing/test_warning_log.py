@@ -8,7 +8,7 @@ import pytest
 from tq import App, Retry, current, sleep, step
 from tq.testing import cluster, inline, memory_broker
 from tq.testing.warning_log import UNSERVED_EVENT
-from tq.worker.attempts.missing_options import MISSING_OPTIONS_EVENT
+from tq.worker.attempts.warnings import MISSING_OPTIONS_EVENT
 from tq.worker.session.retention_warning import SHORT_RETENTION_EVENT
 
 DAY = 86_400

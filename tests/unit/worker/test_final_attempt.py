@@ -10,8 +10,7 @@ from tq import App, Fatal, Retry, Stopped, current, step
 from tq.attempt.requests import AppendSteps
 from tq.protocol.outcomes import FailureBody, build_failure
 from tq.testing import memory_broker
-from tq.worker.attempts.attempt import RunningAttempt
-from tq.worker.attempts.final_attempt import will_retry
+from tq.worker.attempts.attempt import RunningAttempt, will_retry
 from tq.worker.executors.pipe_requests import Relay
 
 

@@ -124,7 +124,7 @@ SHARED_POOL = """
 import contextvars, threading
 from concurrent.futures import ThreadPoolExecutor
 from tq.worker.context import CURRENT
-from tq.worker.process_state.thread_contexts import isolate_new_threads
+from tq.worker.process_state.threads import isolate_new_threads
 
 setting, tenant = contextvars.ContextVar("setting"), contextvars.ContextVar("tenant")
 setting.set("imported")

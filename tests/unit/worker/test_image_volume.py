@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from tq.worker.process_state.image_volume import warn_about_code_in_volume
+from tq.worker.process_state.environment import warn_about_code_in_volume
 
 HERE = str(Path(__file__).parent)
 

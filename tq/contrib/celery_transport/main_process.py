@@ -41,7 +41,7 @@ from tq.contrib.celery_transport.ping import PingResponder
 from tq.errors import ConfigError
 from tq.worker.executors import child
 from tq.worker.executors.child import die_with_parent
-from tq.worker.executors.forked_process import EXIT_CODE, ForkedProcess
+from tq.worker.executors.child_control import EXIT_CODE, ForkedProcess
 from tq.worker.process_state import telemetry
 
 START: Final = "start"

@@ -557,7 +557,7 @@ class Sequencer:
         4. Continue without the missing call, if it only read the clock.
         5. After twice the timeout, pause the task, because its code no longer matches its history.
 
-        An idle try of a paused task waits less if other tasks need its slot (``idle_tries.py``). It skips the wait for
+        An idle try of a paused task waits less if other tasks need its slot (``IdleTries``). It skips the wait for
         the last action, but never takes the others sooner than an ordinary replay would. The waits also end before
         the attempt's ``timeout``, which would use up the task's attempts and start its compensations.
 

@@ -1,13 +1,15 @@
-"""The worker's record of one granted task, and the interface of the executors that run it."""
+"""The worker's record of one granted task, the interface of the executors that run it, and its way back from them."""
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
+from tq.durable.context import is_last_attempt
 from tq.model.task_spec import Spec
-from tq.protocol.outcomes import AttemptOutcome
+from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.worker.context import AttemptContext
 from tq.worker.handlers import Handler
 
@@ -149,3 +151,62 @@ class Executor(Protocol):
     def kill(self, attempt: RunningAttempt) -> None:
         """Terminate the handler by force, if this executor can."""
         ...
+
+
+# ---- the last attempt --------------------------------------------------------------------------------
+
+
+def will_retry(attempt: RunningAttempt, failure: FailureBody) -> bool:
+    """Return whether the broker retries a task after this failure. It splits a batch that has failed as a whole."""
+    return failure.is_shared or not (failure.is_permanent or is_last_attempt(attempt.context))
+
+
+def describe_death(attempt: RunningAttempt, failure: FailureBody | None = None) -> dict[str, str]:
+    """Return the log fields for a failed or stopped attempt that makes its task dead, or no fields."""
+    if failure is not None:  # The line about stopping a handler has already reported the consequence of that.
+        is_dead = attempt.stop_reason is None and not will_retry(attempt, failure)
+    elif attempt.stop_reason is StopReason.TIMEOUT:
+        is_dead = len(attempt.items or ()) <= 1 and is_last_attempt(attempt.context)
+    else:
+        is_dead = attempt.stop_reason is StopReason.DEADLINE
+    if not is_dead:
+        return {}
+    return {"state": "dead", "hint": f"the task is dead and will not be retried. See `tq explain {attempt.context.id}`"}
+
+
+def is_death(fields: Mapping[str, object]) -> bool:
+    """Return whether a log line has the fields of ``describe_death``."""
+    return fields.get("state") == "dead"
+
+
+# ---- finished attempts -------------------------------------------------------------------------------
+
+Wake = Callable[[Callable[[], None]], None]
+"""Schedules a function on the loop's thread. It is safe to call from any thread, and never raises."""
+
+
+class CompletionQueue:
+    """A queue of finished attempts. Call ``put`` on any thread, and ``done`` is called on the loop's thread."""
+
+    def __init__(self, done: FinishCallback, wake: Wake) -> None:
+        self._done = done
+        self._wake = wake
+        self._pending: deque[tuple[RunningAttempt, AttemptOutcome]] = deque()
+        self._is_woken = False
+
+    def put(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
+        """Queue a finished attempt, and wake the event loop unless a wakeup is already pending."""
+        self._pending.append((attempt, outcome))
+        if not self._is_woken:
+            self._is_woken = True
+            self._wake(self._deliver)
+
+    def snapshot(self) -> list[tuple[RunningAttempt, AttemptOutcome]]:
+        """Return the completions that have not been delivered yet. Safe to call from any thread."""
+        return list(self._pending)
+
+    def _deliver(self) -> None:
+        self._is_woken = False  # Clear first, so that a completion added during delivery wakes the loop again.
+        pending = self._pending
+        while pending:
+            self._done(*pending.popleft())

@@ -14,9 +14,9 @@ from tq.runtime.trio_order import fifo_scheduling_on_demand
 from tq.util.host_process import mark_as_host
 from tq.worker.context import CURRENT
 from tq.worker.embedded.programs import watch_programs
-from tq.worker.log import warn_missing_capability
 from tq.worker.logs import capture
-from tq.worker.process_state.thread_contexts import isolate_new_threads
+from tq.worker.logs.warnings import warn_missing_capability
+from tq.worker.process_state.threads import isolate_new_threads
 
 
 class _State:

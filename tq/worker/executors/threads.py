@@ -33,10 +33,16 @@ from tq.protocol.outcomes import AttemptOutcome, build_failure
 from tq.util.interrupt_safe import new_lock
 from tq.util.libraries import list_hooks
 from tq.verdicts import Stopped
-from tq.worker.attempts.attempt import FinishCallback, RunningAttempt, TakeSuccessor, no_successor
-from tq.worker.attempts.completions import CompletionQueue, Wake
+from tq.worker.attempts.attempt import (
+    CompletionQueue,
+    FinishCallback,
+    RunningAttempt,
+    TakeSuccessor,
+    Wake,
+    no_successor,
+)
 from tq.worker.executors.invoke import invoke
-from tq.worker.process_state.thread_locals import RAISED_KINDS, THREAD_LOCALS
+from tq.worker.process_state.threads import RAISED_KINDS, THREAD_LOCALS
 
 THREAD: Final = "thread"
 

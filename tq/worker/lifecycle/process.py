@@ -9,11 +9,10 @@ from typing import Final, NoReturn
 
 from tq.attempt.logger import get_log
 from tq.worker.lifecycle import init_process, reload
-from tq.worker.lifecycle.inheritance import keep_through_exec
-from tq.worker.lifecycle.interpreter import original_command, original_environ
+from tq.worker.lifecycle.interpreter import keep_through_exec, original_command, original_environ
 from tq.worker.lifecycle.roster import Roster, Status
 from tq.worker.lifecycle.subprocess_guard import SubprocessGuard, sweep_after_restart
-from tq.worker.lifecycle.time_limit import run_with_time_limit
+from tq.worker.lifecycle.watchdog import run_with_time_limit
 
 EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1

@@ -12,14 +12,13 @@ from tq.model.enums import FAIL
 from tq.protocol.outcomes import AttemptOutcome
 from tq.system import Clock
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt
+from tq.worker.attempts.stuck import StuckSlotDetector
 from tq.worker.core import WorkerCore, WorkerState
 from tq.worker.lifecycle import restart_policy as policy
 from tq.worker.lifecycle.blocked_threads import BlockedThread, BlockedThreadDetector, format_stacks
 from tq.worker.lifecycle.restart_policy import Retirement, Step
 from tq.worker.lifecycle.roster import Roster, Status
-from tq.worker.lifecycle.stuck_slots import StuckSlotDetector
-from tq.worker.lifecycle.time_limit import run_with_time_limit
-from tq.worker.lifecycle.watchdog import WatchedLoop, find_turn
+from tq.worker.lifecycle.watchdog import WatchedLoop, find_turn, run_with_time_limit
 
 BACKLOG_POLL_MS: Final = 5_000
 DAMAGE_REASON: Final = "tasks are blocked on a lock or pool that an interrupted task may have broken"

@@ -25,8 +25,7 @@ from typing import Final, Self
 from tq import portability
 from tq.attempt import forks
 from tq.attempt.logger import get_log
-from tq.worker.lifecycle.inheritance import Descriptor
-from tq.worker.lifecycle.interpreter import original_command, original_environ
+from tq.worker.lifecycle.interpreter import Descriptor, original_command, original_environ
 from tq.worker.lifecycle.reload import HAS_REGISTERED_VARIABLE
 from tq.worker.process_state.restore import ProcessState
 

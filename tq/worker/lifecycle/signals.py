@@ -19,8 +19,7 @@ from typing import Any, Final, Self
 from tq.attempt.forks import SHUTDOWN_SIGNALS
 from tq.attempt.logger import get_log
 from tq.system import Clock, RealClock
-from tq.worker.lifecycle.time_limit import ACTION_TIMEOUT_S, run_with_time_limit
-from tq.worker.lifecycle.watchdog import user_code_location
+from tq.worker.lifecycle.watchdog import ACTION_TIMEOUT_S, run_with_time_limit, user_code_location
 from tq.worker.process_state import telemetry
 
 FORWARDING_MS_MAX: Final = 1_000

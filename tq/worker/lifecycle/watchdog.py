@@ -38,7 +38,6 @@ from tq.worker.context import CURRENT, AttemptContext
 from tq.worker.executors import invoke
 from tq.worker.lifecycle.blocked_threads import application_stack
 from tq.worker.lifecycle.reload import is_installed
-from tq.worker.lifecycle.time_limit import run_with_time_limit
 
 POLL_S: Final = 0.25
 POLL_MS_MAX: Final = 1_000  # At most this much of the time between two polls counts as blocked.
@@ -251,3 +250,22 @@ def user_code_location(thread_id: int) -> dict[str, str]:
         return {}
     (line,) = traceback.StackSummary.extract([(frame, frame.f_lineno)])
     return {"at": f"{line.filename}:{line.lineno} in {line.name}: {line.line}"}
+
+
+# ---- actions that may block forever ------------------------------------------------------------------
+
+ACTION_TIMEOUT_S: Final = 2.0
+
+
+def run_with_time_limit(action: Callable[[], object], timeout_s: float = ACTION_TIMEOUT_S) -> None:
+    """Run an action, and return after at most ``timeout_s``.
+
+    The action runs on its own thread, so that a lock that is never released or a full pipe cannot block the caller.
+    """
+    thread = threading.Thread(target=action, name="tq-time-limited", daemon=True)
+    try:
+        thread.start()
+    except RuntimeError:  # Handlers have used up all threads.
+        action()
+    else:
+        thread.join(timeout_s)

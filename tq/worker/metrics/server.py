@@ -21,10 +21,8 @@ from tq.attempt.logger import get_log
 from tq.protocol.addresses import format_address
 from tq.worker.lifecycle.health import WorkerHealth
 from tq.worker.metrics.directory import VARIABLE, MetricsDirectory
-from tq.worker.metrics.outbox_metrics import OutboxMetrics
-from tq.worker.metrics.process_files import ProcessFiles
-from tq.worker.metrics.scrape import Scrape
-from tq.worker.metrics.task_metrics import TaskMetrics, list_expected_labels
+from tq.worker.metrics.scrape import ProcessFiles, Scrape
+from tq.worker.metrics.task_metrics import OutboxMetrics, TaskMetrics, list_expected_labels
 from tq.worker.outbox_relay import OutboxRelay
 
 CONNECTIONS_MAX: Final = 8

@@ -1,4 +1,4 @@
-"""The worker's own Prometheus metrics: attempts by outcome, run times, queue waits and slot use.
+"""The worker's own Prometheus metrics: attempts by outcome, run times, queue waits, slot use and the outbox.
 
 Metric names are public. Only the event loop's thread records values, also for tasks in child processes, so plain
 numbers suffice and an attempt takes no lock. A scrape copies them on another thread.
@@ -19,6 +19,7 @@ from tq.attempt.outcomes import CRASHED, STOPPED
 from tq.model.enums import CANCELLED, COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, SNOOZE, UNSTARTED, WAIT
 from tq.worker.attempts.attempt import RunningAttempt, StopReason
 from tq.worker.lifecycle.health import WorkerHealth
+from tq.worker.outbox_relay import OutboxRelay
 
 BOUNDS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0)
 LABEL_SETS_MAX: Final = 500
@@ -177,3 +178,18 @@ def _build_histogram(name: str, text: str, labels: Sequence[str], histograms: Ma
         buckets = list(zip(bounds, accumulate(durations.counts), strict=True))
         family.add_metric(values, buckets, durations.sum_ms / 1000)
     return family
+
+
+class OutboxMetrics:
+    """A Prometheus collector for the relay's latest measurement of its outbox."""
+
+    def __init__(self, relay: OutboxRelay) -> None:
+        self._relay = relay
+
+    def collect(self) -> Iterator[Metric]:
+        reading = self._relay.reading
+        yield GaugeMetricFamily("tq_outbox_readable", "1 if this worker can read the outbox", reading is not None)
+        if reading is not None:
+            yield GaugeMetricFamily("tq_outbox_waiting_rows", "Rows that wait to be sent", reading.waiting)
+            yield GaugeMetricFamily("tq_outbox_oldest_row_seconds", "Age of the oldest waiting row", reading.oldest_s)
+            yield GaugeMetricFamily("tq_outbox_rejected_rows", "Rows that the brokers rejected", reading.rejected)

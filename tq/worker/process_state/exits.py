@@ -1,4 +1,4 @@
-"""Stops handlers from calling functions that would terminate the whole worker.
+"""Stops handlers from terminating the whole worker, and prints the Python stack of a crash that it cannot stop.
 
 ``os._exit`` and similar functions cannot be caught. Every task that is running in the worker would count a crash, and
 after the third one they would be dead through no fault of their own. A handler that calls one therefore gets
@@ -7,12 +7,15 @@ after the third one they would be dead through no fault of their own. A handler 
 
 from __future__ import annotations
 
+import faulthandler
 import os
+import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
 from typing import Any, Final
 
+from tq import portability
 from tq.attempt import forks
 from tq.worker.context import CURRENT
 
@@ -46,3 +49,16 @@ def _guard(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
         )
 
     return call
+
+
+STDERR_DESCRIPTOR: Final = 2
+
+
+def print_stack_on_crash() -> None:
+    """Enable ``faulthandler``, unless segmentation faults already have a handler.
+
+    A runtime such as a JVM uses them in normal operation, and aborts if its handler is replaced. It may already be
+    running, because ``manage.py`` imports the app before it starts the worker.
+    """
+    if portability.has_default_action(signal.SIGSEGV):
+        faulthandler.enable(STDERR_DESCRIPTOR, all_threads=False)

@@ -10,6 +10,9 @@ filters that do not raise. A library that a task imports sets up such state only
 In the worker's main process, concurrent handlers share this state, so most of it cannot be restored safely. Only
 changes that would break every task are undone there: lowered limits and closed streams. New child processes start with
 the worker's original state.
+
+Leaked threads and file descriptors cannot be restored. A child process with too many is replaced. The worker's own
+counts are sent with each heartbeat, and logged when they grow too large.
 """
 
 from __future__ import annotations
@@ -19,10 +22,12 @@ import gc
 import locale
 import logging
 import os
+import resource
 import signal
 import socket
 import sys
 import tempfile
+import threading
 import warnings
 from collections.abc import Callable
 from functools import partial
@@ -31,8 +36,7 @@ from typing import Any, Final
 from tq import portability
 from tq.attempt import forks
 from tq.attempt.logger import get_log
-from tq.worker.process_state.green_threads import describe_green_patches
-from tq.worker.process_state.rlimits import ChildLimits, SavedLimits
+from tq.worker.process_state.environment import describe_green_patches
 
 FD_MAX: Final = 4_096
 RESTORED_SIGNALS: Final = (
@@ -267,3 +271,140 @@ def _flush(stream: object) -> None:
         stream.flush()  # type: ignore[attr-defined]
     except OSError, ValueError:  # The stream or its reader is closed.
         return
+
+
+# ---- the recursion limit and resource limits ---------------------------------------------------------
+
+RLIMITS: Final = {
+    name: getattr(resource, name)
+    for name in (
+        "RLIMIT_AS",
+        "RLIMIT_CPU",
+        "RLIMIT_DATA",
+        "RLIMIT_FSIZE",
+        "RLIMIT_NOFILE",
+        "RLIMIT_NPROC",
+        "RLIMIT_STACK",
+    )
+    if hasattr(resource, name)
+}
+
+
+class SavedLimits:
+    """The process's limits at the time of construction."""
+
+    def __init__(self) -> None:
+        self.is_unrestorable = False  # Whether a hard limit was lowered, which this process cannot undo.
+        self._recursion_limit = sys.getrecursionlimit()
+        self._soft_limits = {name: resource.getrlimit(kind)[0] for name, kind in RLIMITS.items()}
+
+    def restore(self) -> list[str]:
+        """Raise the limits that have been lowered, as far as possible, and return their names."""
+        lowered = []
+        if sys.getrecursionlimit() < self._recursion_limit:
+            sys.setrecursionlimit(self._recursion_limit)
+            lowered.append("recursion")
+        for name, kind in RLIMITS.items():
+            soft, hard = resource.getrlimit(kind)
+            if _is_less(soft, self._soft_limits[name]):
+                # A process cannot raise its hard limit again, so the soft limit can be restored only up to that value.
+                if _is_less(hard, self._soft_limits[name]):
+                    self.is_unrestorable = True
+                    self._soft_limits[name] = hard
+                resource.setrlimit(kind, (self._soft_limits[name], hard))
+                lowered.append(name)
+        return lowered
+
+
+class ChildLimits(SavedLimits):
+    """A child process's limits, including the restrictions that only a new process is certain to be free of."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._restrictions = _read_restrictions()
+
+    def restore(self) -> list[str]:
+        if _read_restrictions() != self._restrictions:
+            self.is_unrestorable = True
+        return super().restore()
+
+
+def _read_restrictions() -> tuple[object, ...]:
+    """Return this process's priority, number of permitted CPUs, user, group and monkey patches."""
+    cpus = portability.usable_cpu_count()
+    return os.getpriority(os.PRIO_PROCESS, 0), cpus, os.geteuid(), os.getegid(), describe_green_patches()
+
+
+def _is_less(limit: int, other: int) -> bool:
+    """Return whether ``limit`` is lower than ``other``, treating ``RLIM_INFINITY`` as unlimited."""
+    return limit != resource.RLIM_INFINITY and (other == resource.RLIM_INFINITY or limit < other)
+
+
+# ---- leaks -------------------------------------------------------------------------------------------
+
+LEAKED_THREADS_MAX: Final = 100  # In addition to tq's own threads.
+FD_LIMIT_DIVISOR: Final = 2  # Using more than half of the descriptor limit counts as a leak.
+
+
+def has_too_many_leaks(own_threads: int) -> bool:
+    """Return whether handlers have leaked too many threads or file descriptors in this process.
+
+    ``own_threads`` is the number of threads that tq itself uses. The lowest free descriptor serves as a cheap estimate
+    of how many are open.
+    """
+    return (
+        threading.active_count() - own_threads > LEAKED_THREADS_MAX or lowest_free_fd() > fd_limit() // FD_LIMIT_DIVISOR
+    )
+
+
+def lowest_free_fd() -> int:
+    """Return the lowest free descriptor, which is a cheap lower bound on the number of open ones."""
+    try:
+        fd = os.dup(0)
+    except OSError:  # Either no descriptor is free, or descriptor 0 is closed.
+        return fd_limit() if _is_open(0) else 0
+    os.close(fd)
+    return fd
+
+
+def fd_limit() -> int:
+    """Return the maximum number of file descriptors that this process may open, or a default if it is unknown."""
+    limit = os.sysconf("SC_OPEN_MAX")
+    return limit if limit > 0 else FD_MAX
+
+
+def _is_open(fd: int) -> bool:
+    try:
+        os.fstat(fd)
+    except OSError:
+        return False
+    return True
+
+
+class LeakMonitor:
+    """Counts the worker's threads and descriptors for each heartbeat, and warns each time they pass a new threshold."""
+
+    def __init__(self, own_threads: int) -> None:
+        """``own_threads`` is the maximum number of threads that the worker itself uses."""
+        self._threads_max = own_threads + LEAKED_THREADS_MAX
+        self._descriptors_max = fd_limit() // FD_LIMIT_DIVISOR
+        self._log = get_log()
+
+    def measure(self) -> dict[str, int]:
+        """Return the numbers of threads and open descriptors, and log a warning if one of them suggests a leak.
+
+        The lowest free descriptor serves as a cheap estimate of how many are open. After a warning, its threshold is
+        raised, so that the warning repeats only if the leak grows.
+        """
+        threads, descriptors = threading.active_count(), lowest_free_fd()
+        if threads > self._threads_max:
+            self._threads_max = 2 * threads
+            self._log.warning("handlers may be leaking threads", threads=threads)
+        if descriptors > self._descriptors_max:
+            self._descriptors_max = (descriptors + fd_limit()) // 2
+            self._log.warning(
+                "handlers may be leaking file descriptors",
+                open=descriptors,
+                limit=fd_limit(),
+            )
+        return {"threads": threads, "descriptors": descriptors}

@@ -14,7 +14,7 @@ from tq.system import Clock
 from tq.version import VERSION
 from tq.worker.core import WorkerCore, WorkerState
 from tq.worker.lifecycle.watchdog import WatchedLoop
-from tq.worker.process_state.leak_check import LeakMonitor
+from tq.worker.process_state.restore import LeakMonitor
 
 INTERNAL_THREADS_MAX: Final = 50  # Trio's thread pool, the event loops and the heartbeat thread.
 RECENT_MS: Final = 300_000

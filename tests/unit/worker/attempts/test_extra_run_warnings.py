@@ -9,7 +9,7 @@ import pytest
 
 from tq import App, Retry, Unique, step
 from tq.testing import memory_broker
-from tq.worker.attempts.extra_run_warnings import OVERRUN_EVENT
+from tq.worker.attempts.warnings import OVERRUN_EVENT
 
 ONCE = Retry(max_attempts=1)
 

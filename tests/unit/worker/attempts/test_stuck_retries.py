@@ -7,7 +7,7 @@ from tq.attempt.outcomes import STOPPED_OUTCOME
 from tq.model.enums import SNOOZE
 from tq.protocol import messages as m
 from tq.protocol.grants import decode_grants
-from tq.worker.attempts.stuck_retries import POSTPONED_EVENT
+from tq.worker.attempts.stuck import POSTPONED_EVENT
 from tq.worker.attempts.tracker import STOP_GRACE_MS
 
 TIMEOUT_MS = 100

@@ -8,7 +8,7 @@ import sys
 
 WORKER = """
 import fcntl, os, termios
-from tq.worker.executors.process_group import lead_new_group
+from tq.worker.executors.child_control import lead_new_group
 
 fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 if not (child := os.fork()):

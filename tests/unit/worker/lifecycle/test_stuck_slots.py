@@ -5,8 +5,8 @@ from __future__ import annotations
 from tests.unit.worker.jobs import create_attempt
 from tq.sim.clock import VirtualClock
 from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.attempts.stuck import StuckSlotDetector
 from tq.worker.handlers import Handlers
-from tq.worker.lifecycle.stuck_slots import StuckSlotDetector
 
 HANDLERS = Handlers()
 HANDLERS.register("t", lambda payload, ctx: None)

@@ -14,11 +14,11 @@ from rich.logging import RichHandler
 
 from tq import App
 from tq.testing import memory_broker
-from tq.worker import stored_log
 from tq.worker.context import CURRENT
 from tq.worker.embedded.worker import list_bypassed_logs
 from tq.worker.handlers import LoadedApp
 from tq.worker.logs import capture
+from tq.worker.logs import stored as stored_log
 
 log = logging.getLogger("embedded_shop")
 structured = structlog.get_logger("embedded_shop")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.mmap_dict import MmapedDict, mmap_key
 
-from tq.worker.metrics.process_files import ProcessFiles
+from tq.worker.metrics.scrape import ProcessFiles
 
 UNUSED_PID = 1 << 30  # Above every system's limit.
 

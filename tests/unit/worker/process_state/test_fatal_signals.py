@@ -5,7 +5,7 @@ import sys
 
 PROGRAM = """
 import ctypes, signal
-from tq.worker.process_state.fatal_signals import print_stack_on_crash
+from tq.worker.process_state.exits import print_stack_on_crash
 
 libc = ctypes.CDLL(None)
 libc.signal(signal.SIGSEGV, libc.getpid)

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from tq.errors import ConfigError
-from tq.worker.process_state.green_threads import blame_green_patches, describe_green_patches
+from tq.worker.process_state.environment import blame_green_patches, describe_green_patches
 
 
 def test_loading_an_app_that_patches_everything_fails(tmp_path):

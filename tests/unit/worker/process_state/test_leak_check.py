@@ -12,11 +12,11 @@ import threading
 import pytest
 import structlog
 
-from tq.worker.process_state.leak_check import LEAKED_THREADS_MAX, LeakMonitor
+from tq.worker.process_state.restore import LEAKED_THREADS_MAX, LeakMonitor
 
 PRINT_LOWEST_FREE_FDS = """
 import os
-from tq.worker.process_state.leak_check import lowest_free_fd
+from tq.worker.process_state.restore import lowest_free_fd
 
 print(lowest_free_fd())
 taken = [os.dup(0) for _ in range(5)]

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tq.worker.process_state import rlimits
-from tq.worker.process_state.rlimits import SavedLimits
+from tq.worker.process_state import restore
+from tq.worker.process_state.restore import SavedLimits
 
 
 @pytest.fixture(autouse=True)
@@ -40,7 +40,7 @@ class System:
     RLIM_INFINITY = resource.RLIM_INFINITY
 
     def __init__(self) -> None:
-        self.limits = dict.fromkeys(rlimits.RLIMITS.values(), (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
+        self.limits = dict.fromkeys(restore.RLIMITS.values(), (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
 
     def getrlimit(self, kind: int) -> tuple[int, int]:
         return self.limits[kind]
@@ -52,7 +52,7 @@ class System:
 
 def test_lowered_hard_limit_is_reported_once(monkeypatch: pytest.MonkeyPatch) -> None:
     system = System()
-    monkeypatch.setattr(rlimits, "resource", system)
+    monkeypatch.setattr(restore, "resource", system)
     limits = SavedLimits()
     system.limits[resource.RLIMIT_AS] = (5, 10)
     assert limits.restore() == ["RLIMIT_AS"]

@@ -1,4 +1,4 @@
-"""The worker's warnings about tasks."""
+"""The warnings that a worker or its child process logs about an attempt or the runtime."""
 
 from __future__ import annotations
 
@@ -30,25 +30,6 @@ def warn_unused_steps(context: AttemptContext) -> None:
             steps=names[:STEP_NAMES_MAX],
             hint="either the task's code changed, or these steps get different arguments on each run",
         )
-
-
-def warn_self_duplicate(context: AttemptContext) -> None:
-    """Warn that a task submitted a task with its own deduplication key, so the broker created no new task."""
-    get_log().warning(
-        "submission was dropped as a duplicate of the task that made it",
-        **task_fields(context),
-        hint="this task still holds the key. To run it again with new arguments, call its `continue_as_new(...)`.",
-    )
-
-
-def warn_invalid_signal(context: AttemptContext, name: str, error: str) -> None:
-    get_log().warning(
-        "signal was discarded because its value cannot be decoded",
-        **task_fields(context),
-        signal=name,
-        error=error,
-        hint="the task's step history has the value. Send the signal again with a value of the declared type.",
-    )
 
 
 def warn_missing_capability(capability: Capability, reason: str) -> None:

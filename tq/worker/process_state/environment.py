@@ -1,16 +1,19 @@
-"""Detects the monkey patches of gevent and eventlet under which a worker cannot run.
+"""Detects surroundings that affect a worker: green threads, a debugger, and code in the image's data volume.
 
-The worker needs native threads and the operating system's own ``select`` module. Other patches, such as those of
-``socket`` and ``time``, do no harm.
+A worker cannot run under gevent's or eventlet's patches of threads and of the ``select`` module. Other patches, such as
+those of ``socket`` and ``time``, do no harm. A debugger's breakpoints can stop all of a worker's threads. Compose keeps
+the data volume of tq's image when it recreates a container, so code in it hides that of all later images.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from tq.attempt.logger import get_log
 from tq.errors import ConfigError
 
 PATCHERS: Final = (
@@ -47,3 +50,28 @@ def blame_green_patches() -> Iterator[None]:
     except Exception:
         reject_green_patches()
         raise
+
+
+# ---- debuggers ---------------------------------------------------------------------------------------
+
+
+def has_debugger() -> bool:
+    """Return whether a debugger has registered with ``sys.monitoring``."""
+    return sys.monitoring.get_tool(sys.monitoring.DEBUGGER_ID) is not None
+
+
+# ---- the image's data volume -------------------------------------------------------------------------
+
+DATA_VOLUME: Final = "/var/lib/tq"
+
+
+def warn_about_code_in_volume(volume: str = DATA_VOLUME) -> None:
+    """Log a warning if an imported module's file is in the volume."""
+    if not os.path.ismount(volume):
+        return
+    for module in list(sys.modules.values()):
+        file = getattr(module, "__dict__", {}).get("__file__")
+        if isinstance(file, str) and os.path.abspath(file).startswith(os.path.join(volume, "")):
+            hint = "build your image on the Dockerfile's `worker` target, or copy your code to /srv/tq."
+            get_log().warning("code is in a volume, so a new image may not replace it", file=file, hint=hint)
+            return

@@ -36,7 +36,7 @@ from tq.statemachine.commands import ValuesSet
 from tq.testing import cluster, inline, memory_broker
 from tq.worker.attempts.held_writes import LOG_DROPPED_EVENT, HeldLogs
 from tq.worker.logs.lines import capture_line
-from tq.worker.stored_log import LINES_MAX
+from tq.worker.logs.stored import LINES_MAX
 
 log = logging.getLogger("shop")
 every_runtime = pytest.mark.parametrize("runtime", ["def", "trio", "asyncio"])

@@ -1,6 +1,8 @@
-"""Keeps the retries of a hung call from taking every slot of an embedded worker, which cannot restart itself.
+"""Detects handlers that have ignored a request to stop, and keeps them from taking every slot.
 
-The first retry may take the last slot, because a call that has hung once often succeeds.
+A handler can be stuck in a C call without a timeout, for example. A thread can only be killed with its process. An
+embedded worker cannot restart itself, so it postpones the retries of a hung call instead. The first retry may take the
+last slot, because a call that has hung once often succeeds.
 """
 
 from __future__ import annotations
@@ -9,7 +11,31 @@ from collections.abc import Callable, Collection
 from typing import Any, Final
 
 from tq import limits
+from tq.system import Clock
 from tq.worker.attempts.attempt import RunningAttempt
+
+
+class StuckSlotDetector:
+    """Watches a worker's slots. Call ``poll`` periodically, always from the same thread."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._occupants: dict[int, bool] = {}  # While all slots are full: whether each attempt is stuck, by fence.
+        self._changed_ms = 0
+
+    def poll(self, running: Collection[RunningAttempt], slots: int) -> int:
+        """Return for how long the same attempts have occupied all slots if one of them is stuck, and otherwise 0.
+
+        A handler is stuck if it keeps running although the worker has given up its attempt.
+        """
+        now_ms = self._clock.monotonic_ms()
+        occupants = {attempt.fence: attempt.is_abandoned for attempt in running} if len(running) >= slots else {}
+        if occupants != self._occupants:
+            self._occupants, self._changed_ms = occupants, now_ms
+        return now_ms - self._changed_ms if any(occupants.values()) else 0
+
+
+# ---- retries -----------------------------------------------------------------------------------------
 
 DELAY_MS_MIN: Final = 1_000
 DELAY_MS_MAX: Final = limits.MINUTE_MS
