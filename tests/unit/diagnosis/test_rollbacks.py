@@ -8,14 +8,19 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from typing import Any
 
+import anyio
 import pytest
 
 from tests.unit.cli.fake import run
+from tests.unit.web.ui.page_requests import open_page
+from tests.unit.web.ui.task_page import RENDERER
 from tq import App, Fatal, Retry, step
 from tq.broker.stats import failures
 from tq.broker.stats.prometheus import render_metrics
 from tq.observability.metrics import Encoder
 from tq.testing import memory_broker
+from tq.web.ui.pages import ROUTES
+from tq.web.ui.site import Site
 
 pytestmark = pytest.mark.roles(app="operator", reason="reads the diagnostics")
 
@@ -121,6 +126,15 @@ def test_queues_and_the_metric_agree_with_doctor(
     findings = json.loads(run(nullcontext(shop.broker.client), "doctor", "--output", "json").stdout)["findings"]
     assert (row["dead"], row["rolled_back"]) == (dead, rolled_back)
     assert shop.scrape() == sum(finding["about"] == "dead" for finding in findings) == problems
+
+
+@pytest.mark.parametrize("url", ["/", "/queues", "/queues/default"])
+def test_web_pages_do_not_count_rollbacks_as_dead(shop: Shop, url: str) -> None:
+    shop.order("paid", "declined", "declined", "exhausted")
+    clock = shop.broker._runtime.clock
+    page = anyio.run(open_page, Site(ROUTES, RENDERER, clock), shop.broker.async_client, clock, url)
+    counts = re.findall(rb'(?:data-l="dead"><a[^>]*>|<dt>Dead</dt><dd[^>]*>)(\d+)<', page.body)
+    assert set(counts) == {b"1"}
 
 
 def test_long_search_is_spread_over_several_scrapes(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:

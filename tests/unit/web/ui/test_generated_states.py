@@ -14,35 +14,28 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from urllib.parse import unquote, urlsplit
 
 import anyio
 import pytest
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import compile_path
 
 from tests.simulation.statemachine.cleanup_generator import CleanupGenerator
 from tests.simulation.statemachine.generator import START_MS, CommandGenerator
 from tests.unit.client.celery_payloads import payload as celery_payload
+from tests.unit.web.ui.page_requests import PAGES, find_route, open_page
 from tests.unit.web.ui.task_page import RENDERER
-from tq import AsyncClient, Client, InvalidRequest, NotFound, limits
+from tq import Client, InvalidRequest, NotFound, limits
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.commands import Command
 from tq.store.txn import ReadTxn
-from tq.system import Clock
 from tq.testing import memory_broker
 from tq.testing.in_memory import MemoryBroker
-from tq.web.client_pool import ResponseCache
-from tq.web.request_context import RequestContext
 from tq.web.ui.pages import ROUTES
-from tq.web.ui.site import PageRequest, PageRoute, Site
+from tq.web.ui.site import Site
 
 SEEDS = range(200 if os.environ.get("TQ_LONG") else 2)
 ROUNDS, ENTRIES = 2, 25
 PAGES_PER_ROUTE = 20
 LINK = re.compile(r'href="(/[^"#]*)')
-PAGES = [route for route in ROUTES if route.method == "GET"]
 MARKUP = "<script>alert(1)</script>"
 NAMES = ("plain", "a/b", "a b?c#d&e=%2F", "{x}", "~", "..", "é‮名", MARKUP, "n" * 128)
 PAYLOADS = (b"", b"null", b"[1]", b"\xff\x00", b'{"question": 1}', b'"\\ud800"', b"[" * 5_000, MARKUP.encode())
@@ -96,31 +89,6 @@ def add_user_data(client: Client, draw: random.Random) -> None:
             client.pause_limit(name, 60, key=queue)
         with suppress(InvalidRequest):
             draw.choice([client.cancel_where, client.purge_where])(tag=draw.choice(NAMES))
-
-
-async def open_page(site: Site, client: AsyncClient, clock: Clock, url: str) -> Response:
-    path, query = unquote(urlsplit(url).path), urlsplit(url).query
-    route = find_route(url)
-    scope = {
-        "type": "http",
-        "server": ("localhost", 80),
-        "method": "GET",
-        "path": path,
-        "path_params": compile_path(route.path)[0].fullmatch(path).groupdict(),
-        "query_string": query.encode(),
-        "headers": [],
-    }
-
-    async def get_client() -> AsyncClient:
-        return client
-
-    context = RequestContext(client, get_client, None, anyio.sleep_forever, ResponseCache(clock))
-    return await route.handler(PageRequest(site, Request(scope), context, await client.who_am_i()))
-
-
-def find_route(url: str) -> PageRoute | None:
-    path = unquote(urlsplit(url).path)
-    return next((route for route in PAGES if compile_path(route.path)[0].fullmatch(path)), None)
 
 
 async def crawl(broker: MemoryBroker, urls: list[str], draw: random.Random, opened: Counter[str]) -> None:
