@@ -18,10 +18,12 @@ Invariants:
 from __future__ import annotations
 
 import heapq
+import sys
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
+from contextvars import Context as Variables
 from functools import partial
 from itertools import count
 from typing import Final, NamedTuple, Protocol
@@ -184,11 +186,18 @@ class _Watcher:
         for waits in (self._waits, self._waits_with_pending_sources, self._unchecked_waits):
             waits.pop(wait, None)
         del self._order[wait]
-        if self._ending_wait is wait:
+        if has_ended := self._ending_wait is wait:
             self._ending_wait = None
         if self._polling_wait is wait:
             self._polling_wait, self._is_long_polling = None, False
-        # The remaining waits are all asleep, so wake one to take over the polling. A ready one can then end itself.
+        if has_ended and self._waits and current_loop_library() == "asyncio":
+            # If the successor were ready to run now, this wait's outcome and the successor would both have to queue.
+            sys.modules["asyncio"].get_running_loop().call_soon(self._wake_successor, context=Variables())
+        else:
+            self._wake_successor()
+
+    def _wake_successor(self) -> None:
+        """Wake a wait to take over the polling if all are asleep. Prefer a ready one, which can then end itself."""
         if self._waits and self._polling_wait is None and self._ending_wait is None:
             successor = next(reversed(self._waits))
             if self._earliest_ms() is not None:
