@@ -393,8 +393,18 @@ def test_only_a_call_from_another_version_waits(broker: MemoryBroker, finished: 
     wrong.refresh()
     newer.refresh()
     assert (wrong.errors[0].exception_class, newer.status, finished) == (TypeError, "READY", ["FAILED"])
-    broker.advance(600)
+    broker.advance(3_600)
+    assert finished == ["FAILED"]
+    broker.advance(25 * 3_600)
     assert finished == ["FAILED"] * 2
+
+
+def test_call_without_a_required_argument_waits_only_briefly(broker: MemoryBroker, finished: list[str]) -> None:
+    submit_from_another_version(broker, remind)
+    broker.advance(30)
+    assert finished == []
+    broker.advance(600)
+    assert finished == ["FAILED"]
 
 
 def test_decorator_may_supply_arguments(broker: MemoryBroker) -> None:
