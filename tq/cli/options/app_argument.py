@@ -10,9 +10,9 @@ import attrs
 import typer
 
 from tq.cli.base import CommonOptions, fail, is_on_command_line
-from tq.client.base import brokers_default
 from tq.errors import InvalidRequest
-from tq.protocol.addresses import is_embedded, mask_brokers, parse
+lazy from tq.client.base import brokers_default
+lazy from tq.protocol.addresses import is_embedded, mask_brokers, parse
 
 
 def resolve_app_path(text: str) -> str:
