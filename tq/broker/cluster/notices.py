@@ -23,7 +23,7 @@ class Notice(enum.IntEnum):
     ADDRESS = JOIN_REQUEST + 2  # See ``address_change.py``.
     REACHABILITY = JOIN_REQUEST + 3  # Whether a member can reach a new node (``leader/join_requests.py``).
     OUTCOMES = JOIN_REQUEST + 4  # See ``replica_comparison.py``.
-    READERS = JOIN_REQUEST + 5  # See ``reader_notices.py``.
+    READERS = JOIN_REQUEST + 5  # See ``ReaderNotices``.
     CORRUPTION = JOIN_REQUEST + 6  # See ``corruption_reports.py``.
 
 

@@ -1,4 +1,4 @@
 """A worker's attempts from grant to outcome, and the requests that their handlers make meanwhile.
 
-Start with ``tracker.py`` for the worker's view of an attempt, or with ``state.py`` for the handler's.
+Start with ``tracker.py`` for the worker's view of an attempt, or with ``tq/attempt/state.py`` for the handler's.
 """

@@ -1,7 +1,7 @@
 """Fetches the results that a task receives from its dependencies.
 
-The first page arrives with the task. The worker fetches the rest through the same channel as checkpoints
-(``checkpoints.py``), either before the handler starts or, if the handler reads page by page, while it is running.
+The first page arrives with the task. The worker fetches the rest through the attempt's channel, either before the
+handler starts or, if the handler reads page by page, while it is running.
 """
 
 from __future__ import annotations
