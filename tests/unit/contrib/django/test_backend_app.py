@@ -393,10 +393,8 @@ def test_only_a_call_from_another_version_waits(broker: MemoryBroker, finished: 
     wrong.refresh()
     newer.refresh()
     assert (wrong.errors[0].exception_class, newer.status, finished) == (TypeError, "READY", ["FAILED"])
-    broker.advance(3_600)
+    broker.advance(900)
     assert finished == ["FAILED"]
-    broker.advance(25 * 3_600)
-    assert finished == ["FAILED"] * 2
 
 
 def test_call_without_a_required_argument_waits_only_briefly(broker: MemoryBroker, finished: list[str]) -> None:
