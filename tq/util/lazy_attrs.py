@@ -41,6 +41,9 @@ class _Placeholder:
 def _lazy_frozen[T](cls: type[T]) -> type[T]:
     namespace = {name: value for name, value in vars(cls).items() if name not in ("__dict__", "__weakref__")}
     namespace["__qualname__"] = cls.__qualname__
+    for name, annotation in cls.__annotations__.items():
+        if name not in namespace and "ClassVar" not in str(annotation):
+            setattr(cls, name, None)  # Like a slot, this shows the field to ``dir`` and to mocks with a spec.
     for name in _GENERATED:
         if name not in namespace:
             setattr(cls, name, _Placeholder(cls, namespace, name))

@@ -59,6 +59,7 @@ USES = {
     "signature": lambda cls: list(inspect.signature(cls).parameters),
     "replace": lambda cls: repr(copy.replace(uninitialized(cls), y=5)),
     "copy": lambda cls: repr(copy.deepcopy(uninitialized(cls))),
+    "dir": lambda cls: [name for name in dir(cls) if not name.startswith("_")],
     "assign": assign,
     "subclass": subclass,
 }
