@@ -52,7 +52,7 @@ REMOVED = {
         "tq.testing.Worker": "notes",
         "tq.worker.context": "Aside Channel Teller is_last waiting waiting_for_tasks working",
         "tq.worker.context.Context": _CONTEXT,
-        "tq.worker.handlers": "Loaded adding returns_coroutine",
+        "tq.worker.handlers": "Loaded adding is_async_callable returns_coroutine",
         "tq.worker.handlers.Handler": "asks gives_up",
         "tq.worker.handlers.Handlers": "mark_durable",
     }.items()
