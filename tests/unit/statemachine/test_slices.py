@@ -9,7 +9,9 @@ import pytest
 from tests.unit.statemachine.driver import Driver, id_of
 from tq import limits
 from tq.auth.permissions import ALL_QUEUES
+from tq.model import cbor
 from tq.model.enums import JOB_CANCEL, JOB_PURGE, State
+from tq.model.step_record import Kind
 from tq.model.task_spec import Retry
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
@@ -80,9 +82,10 @@ def test_failure_of_a_large_task_does_not_read_its_spec(d: Driver) -> None:
 def test_references_of_a_purged_task_are_deleted_in_slices(d: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(references, "_DELETED_MAX", 2)
     monkeypatch.setattr(record_ids, "read_ids", lambda _record, _format: [id_of(n) for n in range(2, 7)])
+    record = cbor.dumps([int(Kind.TASKS)])
     d.submit(*range(1, 7))
     [grant] = d.claim()
-    d.execute(c.StepsAppend([[*grant, 0, b"row", None, False]]))
+    d.execute(c.StepsAppend([[*grant, 0, record, None, False]]))
     d.complete(*grant)
     d.execute(c.Purge(d.new_operation_id(), [id_of(1)]))
     rows = [d.txn.count(Table.KEYS)]
