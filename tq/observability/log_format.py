@@ -12,7 +12,7 @@ import math
 import re
 import sys
 import traceback
-from collections.abc import Container, Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 from tq.util.shell_quote import COLOUR, escape_controls
@@ -52,6 +52,8 @@ def escape_entry(text: str, *, keep_colours: bool = False) -> str:
 
     A later line that starts with a date could be mistaken for a new log entry, so it is indented.
     """
+    if text.isprintable():
+        return text
     return _LIKE_A_NEW_ENTRY.sub(_INDENTED, escape_controls(text, keep_colours=keep_colours))
 
 
@@ -82,11 +84,13 @@ def parse_json_line(line: str) -> Values | None:
     return values
 
 
-def rename_clashing_keys(values: Mapping[Any, Any], taken: Container[str]) -> Values:
+def rename_clashing_keys(values: Mapping[Any, Any], taken: Collection[str]) -> Values:
     """Return ``values`` with string keys, adding the prefix ``extra_`` to each name that is in ``taken``.
 
     The prefix is repeated until the name collides with no other key, so no value is lost.
     """
+    if set(map(type, values)) <= {str} and values.keys().isdisjoint(taken):
+        return dict(values)
     result: Values = {}
     for key, value in values.items():
         name = key if isinstance(key, str) else safe_str(key)
@@ -102,6 +106,8 @@ def with_fields(values: Mapping[str, Any], fields: Mapping[str, str]) -> Values:
     If the application has logged a different value under one of the same names, that value is kept with the prefix
     ``extra_``.
     """
+    if values.keys().isdisjoint(fields):
+        return {**fields, **rename_clashing_keys(values, ())}
     # Drop the application's values that merely repeat one of tq's fields.
     others = {name: value for name, value in values.items() if not (type(value) is str and fields.get(name) == value)}
     return {**fields, **rename_clashing_keys(others, fields)}
@@ -123,7 +129,8 @@ def values_of(record: logging.LogRecord) -> Values:
 
     Raises if the record's format string does not fit its arguments.
     """
-    extra = {name: value for name, value in vars(record).items() if name not in RECORD_ATTRIBUTES}
+    attributes = {} if RECORD_ATTRIBUTES.issuperset(vars(record)) else vars(record)
+    extra = {name: value for name, value in attributes.items() if name not in RECORD_ATTRIBUTES}
     if isinstance(record.msg, Line) and not record.args:
         values = dict(record.msg.values)
     elif isinstance(record.msg, dict) and "_logger" in extra:  # structlog's `wrap_for_formatter`
@@ -227,7 +234,7 @@ class TextRenderer:
                 line[_indent(name)] = value if is_plain else _Verbatim(_indent(safe_repr(value)))
         # structlog's renderer needs no logger or method name.
         head = self._console(None, "", line)
-        return head + escape_entry("".join(f"\n{text}" for text in below))
+        return head + escape_entry("\n" + "\n".join(below)) if below else head
 
 
 class _Verbatim:
@@ -242,4 +249,4 @@ class _Verbatim:
 
 def _indent(text: str) -> str:
     """Escape control characters and indent continuation lines, so that a value cannot imitate a new log entry."""
-    return escape_controls(text).replace("\n", _INDENTED)
+    return text if text.isprintable() else escape_controls(text).replace("\n", _INDENTED)
