@@ -146,7 +146,7 @@ def test_guides_status_route_reports_a_problem(tmp_path, monkeypatch):
 LATE_LOGGING = """
 import logging.config, threading
 from tq import App
-from tq.app.embedded import problem_watch
+from tq.app.embedded import problems as problem_watch
 
 problem_watch.FIRST_CHECK_S = problem_watch.CHECK_S = 0.3
 app, loggers, has_problem = App(), set(), threading.Event()
