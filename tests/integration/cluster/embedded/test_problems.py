@@ -151,7 +151,7 @@ from tq.app.embedded import problems as problem_watch
 problem_watch.FIRST_CHECK_S = problem_watch.CHECK_S = 0.3
 app, loggers, has_problem = App(), set(), threading.Event()
 app.task(name="known")(lambda: None)
-queue = app.embedded("queue", resources={"unused": 1})
+queue = app.embedded("queue")
 
 class Recorder(logging.Handler):
     def emit(self, record):
@@ -169,6 +169,5 @@ print(*sorted(loggers))
 
 @pytest.mark.release
 def test_later_dict_config_does_not_disable_the_loggers(tmp_path):
-    with App().embedded(tmp_path / "queue", concurrency=0):
-        done = run_script(tmp_path, LATE_LOGGING)
+    done = run_script(tmp_path, LATE_LOGGING)  # Creating the queue logs a warning.
     assert {"tq.embedded", "tq.problems"} <= set(done.stdout.split()), done.stderr
