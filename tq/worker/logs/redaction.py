@@ -39,7 +39,7 @@ from tq.util.shell_quote import COLOUR
 
 HIDDEN_REASON: Final = (
     "its {} passes the lines to code that may redact them later. Move any filters to that handler and start its "
-    "listener in this process, or add a console handler that does not override `emit`"
+    "listener in this process, or add a console handler that overrides neither `emit` nor `filter`"
 )
 FILTERED_REASON: Final = (
     "the formatter of a {} hides a part of a line, and that handler's filters may hide more. Redact the line in the "
@@ -315,8 +315,10 @@ def _routes_of(entry: logging.Handler) -> list[_Route]:
 
 
 def _hides_output(handler: logging.Handler) -> bool:
-    """Return whether a handler passes records on, or is a console handler that may change its formatter's text."""
+    """Return whether a handler passes records on, or may change or drop them in a way that tq cannot see."""
     kind = type(handler)
+    if kind.filter is not logging.Filterer.filter:  # It continues after tq's last filter has run.
+        return True
     if issubclass(kind, logging.StreamHandler):
         return kind.emit is not logging.StreamHandler.emit and is_console(handler)
     is_loguru = "InterceptHandler" in [base.__name__ for base in kind.__mro__]  # Its documentation uses this name.

@@ -45,6 +45,10 @@ class MaskingConsole(logging.StreamHandler):
     def emit(self, record):
         self.stream.write(self.format(record).replace("SECRET", "***") + "\\n")
 
+class Selective(logging.StreamHandler):
+    def filter(self, record):
+        return super().filter(record) and "SECRET" not in record.getMessage()
+
 def masked_copy(record):
     record = copy.copy(record)
     return Mask().filter(record) and record
@@ -196,6 +200,9 @@ def test_redaction_applies_to_the_log_and_the_kept_lines(run: Run, setup: str, l
         "console(formatter=logging.Formatter('mine %(message)s')); file(filter=Mask())",
         "file(filter=lambda record: True); console(filter=Mask())",
         "add(MaskingConsole())",
+        "add(Selective())",
+        "add(Selective(io.StringIO()))",
+        "queued(Selective())",
         "file(); queued(file(filter=Mask()))",
         "file(level='ERROR')",
         "file(filter=lambda record: False)",
