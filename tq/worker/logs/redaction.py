@@ -70,6 +70,7 @@ class LogCall:
         last_logger: The last of ``loggers`` that has any handler.
         logged: A copy of the record from before any handler changed it.
         accepted: A copy of the record for each handler whose level and filters it has passed.
+        emitted: The record itself, for each of those handlers whose own ``emit`` method may still change it.
         is_admitted: The rate limit's decision, once it has counted the line.
         interruption: An exception from a signal handler, which a log handler may have swallowed.
         store: Receives the line in place of the current attempt.
@@ -82,6 +83,7 @@ class LogCall:
     last_logger: logging.Logger | None
     logged: logging.LogRecord | None = None
     accepted: dict[logging.Handler, logging.LogRecord] = attrs.Factory(dict)
+    emitted: dict[logging.Handler, logging.LogRecord] = attrs.Factory(dict)
     is_admitted: bool | None = None
     interruption: Exception | None = None
     store: Callable[[Values], None] | None = None
@@ -89,6 +91,16 @@ class LogCall:
     def accept(self, handler: logging.Handler, record: logging.LogRecord) -> None:
         self.accepted[handler] = snapshot = copy(record)  # The next handler's filters may change the record.
         self.logged = self.logged or snapshot
+        if getattr(handler.emit, "__module__", None) not in ("logging", "logging.handlers"):
+            self.emitted[handler] = record
+
+    def apply_emitted(self) -> None:
+        """Add the changes that the handlers' own ``emit`` methods have made to their records."""
+        for handler, record in self.emitted.items():
+            changed = copy(record)
+            if record.exc_info:  # Another handler's formatter may have cached its own text since.
+                changed.exc_text = self.accepted[handler].exc_text
+            self.accepted[handler] = changed
 
 
 class _Route(NamedTuple):
@@ -171,6 +183,7 @@ def has_own_filters(owner: logging.Filterer) -> bool:
 def _find_written(call: LogCall) -> _Written | None:
     if call.logged is None:
         return None
+    call.apply_emitted()
     routes = _list_routes(call)
     reached = [route for route in routes if call.logged.levelno >= route.level]
     consoles = [route for route in routes if is_console(route.writer)]

@@ -45,6 +45,11 @@ class MaskingConsole(logging.StreamHandler):
     def emit(self, record):
         self.stream.write(self.format(record).replace("SECRET", "***") + "\\n")
 
+class MaskingFile(logging.FileHandler):
+    def emit(self, record):
+        Mask().filter(record)
+        super().emit(record)
+
 class Selective(logging.StreamHandler):
     def filter(self, record):
         return super().filter(record) and "SECRET" not in record.getMessage()
@@ -168,6 +173,7 @@ MASKING_PROCESSORS = (
         ("file(); file(filter=Mask())", "log"),
         ("file(formatter=MaskingFormatter()); file()", "log"),
         ("file(filter=masked_copy)", "log"),
+        ("add(MaskingFile('own.log'), filter=bool)", "log"),
         ("console(formatter=logging.Formatter('mine %(message)s'), filter=masked_copy)", "log"),
         ("structlog.get_config()['processors'].insert(-1, mask)", "slog"),
         ("structlog.configure([mask, structlog.processors.JSONRenderer()])", "slog"),

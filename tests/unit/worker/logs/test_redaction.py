@@ -40,6 +40,12 @@ class InterceptHandler(Service):
     pass
 
 
+class RedactingFile(logging.StreamHandler):
+    def emit(self, record):
+        redact(record)
+        super().emit(record)
+
+
 def redact(record):
     record.msg = record.msg.replace("hunter2", "***")
     return True
@@ -118,6 +124,7 @@ CASES = {
     "file": (lambda: [file()], PLAIN),
     "rich": (lambda: [configured(RichHandler(), formatter=Redacting)], REDACTED),
     "service": (lambda: [configured(Service(), filter_=redact)], REDACTED),
+    "file's emit": (lambda: [configured(RedactingFile(io.StringIO()))], REDACTED),
     "file before service": (lambda: [configured(Service()), file(filter_=redact)], REDACTED),
     "console after file": (lambda: [file(level="DEBUG"), console(formatter=Redacting)], REDACTED),
     "console rejects": (lambda: [file(), console(level="ERROR")], []),
