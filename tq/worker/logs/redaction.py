@@ -225,9 +225,15 @@ def _redact(call: LogCall, written: _Written, others: list[_Route]) -> _Written:
 
 
 def _may_redact(route: _Route) -> bool:
-    writer = route.writer
-    has_plain_format = writer.formatter is None or type(writer.formatter) is logging.Formatter
-    return has_own_filters(route.entry) or not has_plain_format or type(writer).format is not logging.Handler.format
+    entry = route.entry
+    if isinstance(entry, QueueHandler) and (type(entry).prepare is not QueueHandler.prepare or _has_own_format(entry)):
+        return True
+    return has_own_filters(entry) or _has_own_format(route.writer)
+
+
+def _has_own_format(handler: logging.Handler) -> bool:
+    is_plain = handler.formatter is None or type(handler.formatter) is logging.Formatter
+    return not is_plain or type(handler).format is not logging.Handler.format
 
 
 # ---- the values that a text shows --------------------------------------------------------------------

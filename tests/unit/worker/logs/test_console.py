@@ -50,6 +50,10 @@ class MaskingFile(logging.FileHandler):
         Mask().filter(record)
         super().emit(record)
 
+class MaskingQueue(logging.handlers.QueueHandler):
+    def prepare(self, record):
+        return masked_copy(record)
+
 class Selective(logging.StreamHandler):
     def filter(self, record):
         return super().filter(record) and "SECRET" not in record.getMessage()
@@ -75,13 +79,13 @@ def console(**options):
 def file(**options):
     return add(logging.FileHandler("own.log"), **options)
 
-def queued(handler):
+def queued(handler, kind=logging.handlers.QueueHandler, **options):
     logging.root.removeHandler(handler)
     listener = logging.handlers.QueueListener(queue.Queue(), handler, respect_handler_level=True)
     listener.start()
     listener.queue.put(logging.makeLogRecord({'levelno': -1}))
     listener.queue.join()  # The listener's thread has now reached its loop.
-    add(logging.handlers.QueueHandler(listener.queue))
+    add(kind(listener.queue), **options)
     ends.append(listener.stop)
 
 ends = []
@@ -173,6 +177,8 @@ MASKING_PROCESSORS = (
         ("file(); file(filter=Mask())", "log"),
         ("file(formatter=MaskingFormatter()); file()", "log"),
         ("file(filter=masked_copy)", "log"),
+        ("queued(file(), formatter=MaskingFormatter())", "log"),
+        ("queued(file(), MaskingQueue)", "log"),
         ("add(MaskingFile('own.log'), filter=bool)", "log"),
         ("console(formatter=logging.Formatter('mine %(message)s'), filter=masked_copy)", "log"),
         ("structlog.get_config()['processors'].insert(-1, mask)", "slog"),
