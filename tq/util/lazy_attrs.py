@@ -15,6 +15,7 @@ _GENERATED: Final = (
     *("__init__", "__repr__", "__eq__", "__hash__", "__setattr__", "__delattr__", "__replace__"),
     *("__match_args__", "__attrs_attrs__"),
 )
+_FIELD: Final[type] = type(attrs.field())
 
 
 class _Placeholder:
@@ -42,8 +43,10 @@ def _lazy_frozen[T](cls: type[T]) -> type[T]:
     namespace = {name: value for name, value in vars(cls).items() if name not in ("__dict__", "__weakref__")}
     namespace["__qualname__"] = cls.__qualname__
     for name, annotation in cls.__annotations__.items():
-        if name not in namespace and "ClassVar" not in str(annotation):
-            setattr(cls, name, None)  # Like a slot, this shows the field to ``dir`` and to mocks with a spec.
+        # Like a slot, this shows the field to ``dir`` and to mocks with a spec. An older pickle that lacks a field
+        # reads the class attribute, which must therefore not be the result of ``attrs.field``.
+        if (name not in namespace or type(namespace[name]) is _FIELD) and "ClassVar" not in str(annotation):
+            setattr(cls, name, None)
     for name in _GENERATED:
         if name not in namespace:
             setattr(cls, name, _Placeholder(cls, namespace, name))

@@ -68,3 +68,8 @@ USES = {
 @pytest.mark.parametrize("use", USES.values(), ids=USES)
 def test_lazy_class_behaves_like_a_frozen_class(use):
     assert use(declare(lazy_frozen)) == use(declare(attrs.frozen))
+
+
+def test_field_that_an_older_pickle_lacks_is_not_its_declaration():
+    point = object.__new__(declare(lazy_frozen))
+    assert (point.y, point.hidden) == (2, None)
