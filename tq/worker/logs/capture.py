@@ -129,15 +129,24 @@ def refresh() -> None:
     output.refresh()
 
 
-def handle_foreign(logger: logging.Logger, attributes: dict[str, Any]) -> Values | None:
-    """Pass another process's record to a logger's handlers, and return the values to store instead of storing them."""
+def handle_foreign(logger: logging.Logger, attributes: dict[str, Any], filters: list[Any]) -> Values | None:
+    """Pass another process's record to ``filters`` and the logger's handlers, and return the values to store.
+
+    The logger's own methods are bypassed. Libraries such as Sentry wrap them, and have seen the record in its process.
+    """
     record = logger.makeRecord(logger.name, attributes["levelno"], "", 0, "", (), None)
     call = _find_call(record)
     vars(record).update(attributes)
     results: list[Values] = []
     if call is not None:
         call.stamp, call.store = (record.created, record.lineno), results.append
-    logger.handle(record)
+    filterer = logging.Filterer()
+    filterer.filters = filters
+    if isinstance(passed := filterer.filter(record), logging.LogRecord):
+        handlers = [handler for each in _describe_call(Output(), record).loggers for handler in each.handlers]
+        for handler in handlers or filter(None, [logging.lastResort]):
+            if passed.levelno >= handler.level:
+                handler.handle(passed)
     return results[0] if results else None
 
 

@@ -30,10 +30,18 @@ _FORMATTER: Final = logging.Formatter()
 
 
 class HandleRecord(NamedTuple):
-    """A child's request to handle a record, whose attributes are JSON. The result is the line to store, or None."""
+    """A child's request to handle a record. The result is the line to store, or None.
+
+    ``attributes`` is JSON. ``filters`` names the logger's filters that have run in the child.
+    """
 
     attributes: str
     keeps_end: bool
+    filters: list[str]
+
+
+def _name_filters(logger: logging.Logger) -> list[str]:
+    return [getattr(each, "__qualname__", None) or type(each).__qualname__ for each in logger.filters]
 
 
 # ---- the application's process -----------------------------------------------------------------------
@@ -53,11 +61,13 @@ def handle_record(context: AttemptContext, request: HandleRecord) -> str | None:
     logger = logging.getLogger(attributes["name"])
     if not logger.isEnabledFor(attributes["levelno"]):
         return None
+    # Importing the app has given both processes the same first filters, which must not change the record twice.
+    done = len(request.filters) if _name_filters(logger)[: len(request.filters)] == request.filters else 0
 
     def handle() -> Values | None:
         CURRENT.set(context)
         with unrecorded_logging():  # Only the child has the task's step history.
-            return capture.handle_foreign(logger, attributes)
+            return capture.handle_foreign(logger, attributes, logger.filters[done:])
 
     try:
         values = Context().run(handle)
@@ -96,7 +106,8 @@ class Forwarder(capture.Output):
             replied.set()
 
         keeps_end = context is not None and context.log_capture is not None and context.log_capture.is_stored
-        if self._send(HandleRecord(_encode(record), keeps_end), done):
+        filters = _name_filters(call.loggers[0]) if call.loggers else []
+        if self._send(HandleRecord(_encode(record), keeps_end, filters), done):
             # tq may log while it holds a lock that the thread which receives the reply needs.
             replied.wait(0 if record.name.startswith("tq.") else REPLY_WAIT_S)
         elif last_resort is not None and record.levelno >= last_resort.level:

@@ -13,6 +13,15 @@ from tq.contrib.logging import TaskFilter
 
 app = App()
 log = logging.getLogger("shop")
+log.addFilter(lambda record: setattr(record, "runs", getattr(record, "runs", 0) + 1) or record.runs == 1)
+
+def call_handlers(logger, record, original=logging.Logger.callHandlers):  # Sentry does this.
+    if record.msg == "declined":
+        with open("reported", "a") as file:
+            file.write("once")
+    original(logger, record)
+
+logging.Logger.callHandlers = call_handlers
 
 @app.task(executor="process", store_log=True, retry=Retry(max_attempts=1))
 def charge() -> None:
@@ -21,6 +30,7 @@ def charge() -> None:
     log.info("card %s", "SECRET")
     log.info("total %r", decimal.Decimal(7), extra={"order": object()})
     log.info("unwanted")
+    log.info("private")
     log.error("declined", exc_info=KeyError("funds"))
     thread = threading.Thread(target=log.info, args=["from a thread"])
     thread.start(), thread.join()
@@ -34,6 +44,7 @@ if __name__ == "__main__":
     logging.basicConfig(filename="app.log", level="INFO", format="%(task_type)s %(name)s %(message)s")
     logging.root.handlers[0].addFilter(redact)
     logging.root.handlers[0].addFilter(TaskFilter())
+    log.addFilter(lambda record: record.msg != "private")
     logging.getLogger("verbose").setLevel("DEBUG")
     with app.embedded("queue"):
         handle = charge.submit()
@@ -50,6 +61,7 @@ def test_applications_handlers_write_and_redact_the_lines_of_a_child_process():
         assert host.wait(WAIT_S) == 0, host.tail()
         stored, error = json.loads(host.last_line())
         written = (sandbox.folder / "app.log").read_text()
+        assert (sandbox.folder / "reported").read_text() == "once"
     lines = ["verbose detail", "shop card ***", "shop total Decimal('7')", "shop declined"]
     expected = [*[f"shop.charge {line}" for line in lines], "KeyError: 'funds'"]
     assert stored == expected
