@@ -15,18 +15,18 @@ from typing import Any, Final, NamedTuple
 
 from tq.attempt.log_capture import render_line
 from tq.attempt.requests import Callback
-from tq.observability.log_format import FORMATTED, Values, safe_str
+from tq.observability.log_format import FORMATTED, Values, error_of, safe_str
 from tq.protocol.outcomes import replace_surrogates
 from tq.util.interrupt_safe import Event
 from tq.util.running_task import unrecorded_logging
 from tq.worker.context import CURRENT, AttemptContext
 from tq.worker.logs import capture
+from tq.worker.logs.logged_errors import describe_error, rebuild_error
 from tq.worker.logs.redaction import LogCall
 
 FORWARDED: Final = "forwarded"  # In place of a child's log format.
 REPLY_WAIT_S: Final = 30.0  # A thread that logs after its attempt has ended gets no reply.
 RECORD_CHARS_MAX: Final = 256 * 1024
-_FORMATTER: Final = logging.Formatter()
 
 
 class HandleRecord(NamedTuple):
@@ -66,6 +66,9 @@ def handle_record(context: AttemptContext, request: HandleRecord) -> str | None:
 
     def handle() -> Values | None:
         CURRENT.set(context)
+        if attributes.get("exc_info") is not None:
+            error = rebuild_error(attributes["exc_info"])
+            attributes["exc_info"] = type(error), error, error.__traceback__
         with unrecorded_logging():  # Only the child has the task's step history.
             return capture.handle_foreign(logger, attributes, logger.filters[done:])
 
@@ -118,9 +121,7 @@ class Forwarder(capture.Output):
 def _encode(record: logging.LogRecord) -> str:
     """Return a record's attributes. Filters may mask an argument, so those stay separate if JSON allows."""
     attributes: dict[str, Any] = {safe_str(name): value for name, value in vars(record).items()}
-    attributes["exc_info"] = None
-    if record.exc_info and not record.exc_text:
-        attributes["exc_text"] = _FORMATTER.formatException(record.exc_info)
+    attributes["exc_info"] = describe_error(error_of(attributes), [])
     message = record.getMessage()
     for name, value in attributes.items():
         try:

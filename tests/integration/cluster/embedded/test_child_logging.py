@@ -31,17 +31,26 @@ def charge() -> None:
     log.info("total %r", decimal.Decimal(7), extra={"order": object()})
     log.info("unwanted")
     log.info("private")
-    log.error("declined", exc_info=KeyError("funds"))
+    log.error("declined", exc_info=KeyError("funds SECRET"))
+    log.error("expected", exc_info=Expected("SECRET"))
     thread = threading.Thread(target=log.info, args=["from a thread"])
     thread.start(), thread.join()
     raise ValueError
 
 def redact(record):
     record.args = tuple("***" if each == "SECRET" else each for each in record.args)
-    return record.msg != "unwanted"
+    return record.msg != "unwanted" and not (record.exc_info and isinstance(record.exc_info[1], Expected))
+
+class Expected(Exception):
+    pass
+
+class Masking(logging.Formatter):
+    def formatException(self, exc_info):
+        return super().formatException(exc_info).replace("SECRET", "***")
 
 if __name__ == "__main__":
-    logging.basicConfig(filename="app.log", level="INFO", format="%(task_type)s %(name)s %(message)s")
+    logging.basicConfig(filename="app.log", level="INFO")
+    logging.root.handlers[0].setFormatter(Masking("%(task_type)s %(name)s %(message)s"))
     logging.root.handlers[0].addFilter(redact)
     logging.root.handlers[0].addFilter(TaskFilter())
     log.addFilter(lambda record: record.msg != "private")
@@ -63,7 +72,7 @@ def test_applications_handlers_write_and_redact_the_lines_of_a_child_process():
         written = (sandbox.folder / "app.log").read_text()
         assert (sandbox.folder / "reported").read_text() == "once"
     lines = ["verbose detail", "shop card ***", "shop total Decimal('7')", "shop declined"]
-    expected = [*[f"shop.charge {line}" for line in lines], "KeyError: 'funds'"]
+    expected = [*[f"shop.charge {line}" for line in lines], "KeyError: 'funds ***'"]
     assert stored == expected
     assert "\n".join([*expected, "shop.charge shop from a thread"]) in written
     assert "card ***" in error
