@@ -21,6 +21,7 @@ REAL_TIME = [
     "tests/integration/celery_guide/*",
     "tests/integration/cluster/*",
     "tests/system/deploy/*",
+    "tests/tools/bench/*",
     "tests/tools/embedded_cost.py",
     "tests/tools/peers/embedded/measure.py",
     "tests/tools/peers/embedded/work.py",

@@ -12,7 +12,7 @@ UNPINNED = {
     "durable/cancelled_children._may_have_list:OWNERSHIP_FORMAT",
     "hooks/declarations._remaining_versions:HIDDEN_HOOKS_FORMAT",
     "tasks/retention._purge_in_bulk:KEYED_PROMISES_FORMAT",
-    "tasks/submit._has_same_content:GROUP_MIRRORS_FORMAT",
+    "tasks/duplicates._repeats:GROUP_MIRRORS_FORMAT",
     "tasks/transitions.release_inputs:HOOK_INPUTS_FORMAT",
 }
 """The gates on which no known log depends. They stay, because there is no proof that they have no effect."""
