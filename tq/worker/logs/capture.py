@@ -30,7 +30,7 @@ from tq.observability import log_state
 from tq.observability.log_format import Values
 from tq.worker.context import CURRENT
 from tq.worker.logs.lines import capture_line
-from tq.worker.logs.redaction import HiddenLine, LogCall, choose_console_line, choose_line, has_console
+from tq.worker.logs.redaction import HiddenLine, LogCall, choose_console_line, choose_line, has_console, is_behind_queue
 
 OPEN_CALLS_MAX: Final = 8  # For each thread. A log call is nested in another one if a filter or a formatter logs.
 
@@ -284,6 +284,8 @@ class _LastHandler(logging.NullHandler):
             call.handlers = []
         elif self._logger is not call.last_logger:
             return True
+        elif not is_watched and is_behind_queue(call, self):
+            return True  # The application has given all of the logger's handlers to a listener, including this one.
         if is_watched:
             _thread.calls.remove(call)
         last_resort = self._find_last_resort(call)

@@ -167,6 +167,10 @@ def has_console(call: LogCall) -> bool:
     return any(map(is_console, [route.writer for route in _list_routes(call)]))
 
 
+def is_behind_queue(call: LogCall, handler: logging.Handler) -> bool:
+    return handler in [route.writer for route in _list_routes(call) if route.writer is not route.entry]
+
+
 def is_console(handler: logging.Handler) -> bool:
     """Return whether a stream handler, or a handler of the ``rich`` library, writes to standard output or error."""
     stream = getattr(handler, "stream", None) or getattr(getattr(handler, "console", None), "file", None)

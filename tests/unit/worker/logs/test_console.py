@@ -79,9 +79,10 @@ def console(**options):
 def file(**options):
     return add(logging.FileHandler("own.log"), **options)
 
-def queued(handler, kind=logging.handlers.QueueHandler, **options):
-    logging.root.removeHandler(handler)
-    listener = logging.handlers.QueueListener(queue.Queue(), handler, respect_handler_level=True)
+def queued(*handlers, kind=logging.handlers.QueueHandler, **options):
+    for handler in handlers:
+        logging.root.removeHandler(handler)
+    listener = logging.handlers.QueueListener(queue.Queue(), *handlers, respect_handler_level=True)
     listener.start()
     listener.queue.put(logging.makeLogRecord({'levelno': -1}))
     listener.queue.join()  # The listener's thread has now reached its loop.
@@ -178,7 +179,7 @@ MASKING_PROCESSORS = (
         ("file(formatter=MaskingFormatter()); file()", "log"),
         ("file(filter=masked_copy)", "log"),
         ("queued(file(), formatter=MaskingFormatter())", "log"),
-        ("queued(file(), MaskingQueue)", "log"),
+        ("queued(file(), kind=MaskingQueue)", "log"),
         ("add(MaskingFile('own.log'), filter=bool)", "log"),
         ("console(formatter=logging.Formatter('mine %(message)s'), filter=masked_copy)", "log"),
         ("structlog.get_config()['processors'].insert(-1, mask)", "slog"),
@@ -260,6 +261,12 @@ def test_a_redacted_traceback_stays_redacted(run: Run) -> None:
 def test_a_file_behind_a_queue_and_the_log_each_get_the_line(run: Run, setup: str, tmp_path: Path) -> None:
     result = run(setup, "log.info('paid')")
     assert [text.count("paid") for text in (result.log, result.kept, (tmp_path / "own.log").read_text())] == [1, 1, 1]
+
+
+def test_handlers_can_move_behind_a_queue_after_earlier_lines(run: Run) -> None:
+    setup = "file(formatter=MaskingFormatter()); log.info('start'); queued(*logging.root.handlers)"
+    result = run(setup, "log.info('card SECRET')")
+    assert (result.kept.count("card ***"), result.log.count("card ***"), result.log.count("card")) == (1, 1, 1)
 
 
 def test_structlog_still_finds_the_call_site(run: Run) -> None:
