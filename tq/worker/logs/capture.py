@@ -276,6 +276,9 @@ class _LastHandler(logging.NullHandler):
         super().__init__()
         self._logger, self.replaced = logger, replaced
 
+    def setLevel(self, level: int | str) -> None:
+        """Ignore an application's loop over all handlers, so that its handlers with lower levels stay captured."""
+
     def handle(self, record: logging.LogRecord) -> bool:
         output, call = _State.output or Output(), _find_call(record)
         is_watched = call is not None

@@ -269,6 +269,11 @@ def test_handlers_can_move_behind_a_queue_after_earlier_lines(run: Run) -> None:
     assert (result.kept.count("card ***"), result.log.count("card ***"), result.log.count("card")) == (1, 1, 1)
 
 
+def test_level_for_all_earlier_handlers_does_not_hide_the_lines_of_another(run: Run) -> None:
+    setup = "console(); log.info('start'); [each.setLevel('ERROR') for each in logging.root.handlers]; console()"
+    assert run(setup, "log.info('paid')").kept.count("paid") == 1
+
+
 def test_structlog_still_finds_the_call_site(run: Run) -> None:
     setup = "structlog.get_config()['processors'].insert(0, structlog.processors.CallsiteParameterAdder())"
     (line,) = run(setup, "def pay(): slog.info('paid')\npay()", "json").lines
