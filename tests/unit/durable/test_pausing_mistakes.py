@@ -513,6 +513,34 @@ def test_threads_receive_their_own_readings_in_any_order(wrap: Any) -> None:
     assert rig.completes(job) == first
 
 
+def test_threads_that_share_a_list_receive_their_own_readings() -> None:
+    rig = Deployment()
+
+    def read_prices(done: list[str]) -> datetime:
+        rig.now += 1_000
+        done.append("prices")
+        return now()
+
+    def read_stock(done: list[str]) -> datetime:
+        rig.now += 1_000
+        done.append("stock")
+        return now()
+
+    functions = [read_prices, read_stock]
+
+    def job() -> list[datetime]:
+        done: list[str] = []
+        with ThreadPoolExecutor(1) as pool:
+            readings = {function: pool.submit(copy_context().run, function, done).result() for function in functions}
+        functions.reverse()
+        return [readings[read_prices], readings[read_stock]]
+
+    rig.now = 1_000
+    first = rig.completes(job)
+    assert first[0] < first[1]
+    assert rig.completes(job) == first
+
+
 def run_queue_workers(rig: Deployment, items: list[int], is_ticking: bool, call: Any) -> dict[str, datetime]:
     """Run identical threads, each of which takes the next item, reads the clock and calls a step."""
     pending, started = items.copy(), []

@@ -25,9 +25,9 @@ from uuid import UUID
 
 from tq.attempt.programming_errors import misplaced_call_error
 from tq.calls.effects import Effects, arun_effects, run_effects
-from tq.durable.context import CURRENT
+from tq.durable.context import CURRENT, DurableContext
 from tq.durable.operations.effects import flush_step_log
-from tq.durable.operations.keys import digest
+from tq.durable.operations.keys import digest, occurrence_key
 from tq.durable.operations.step import AwaitedStep, BlockingStep
 from tq.durable.operations.step_call import HarmlessCall, StepIdentity
 from tq.durable.replay.branches import PREVIOUS_STEP_KEY
@@ -70,9 +70,6 @@ def now() -> datetime:
         raise misplaced_call_error(
             "cannot call `now()` in a durable task's `async def` function. Write `await anow()`."
         )
-    step_log = CURRENT.get().ensure_step_log()
-    if step_log.history.is_strict and not step_log.is_main_branch():  # A reading's key derives from this variable.
-        PREVIOUS_STEP_KEY.set(digest(PREVIOUS_STEP_KEY.get(), identify_thread(caller_frame())))
     return _to_datetime(_read())
 
 
@@ -156,8 +153,21 @@ class _Reading(HarmlessCall):
             super().append(record, continues=continues, **extras)
 
 
+class _BlockingReading(_Reading):
+    def __init__(self, identity: StepIdentity, context: DurableContext, *rest: Any) -> None:
+        step_log, previous_key, second_key = context.ensure_step_log(), PREVIOUS_STEP_KEY.get(), b""
+        if step_log.history.is_strict and not step_log.is_main_branch():
+            thread, without_chunk = identify_thread(caller_frame())
+            PREVIOUS_STEP_KEY.set(digest(previous_key, thread))  # A reading's key derives from this variable.
+            if without_chunk != thread:  # The threads may share that list, whose items then depend on their timing.
+                second_key = identity.keys_for((), {}, digest(previous_key, without_chunk)).key
+        super().__init__(identity, context, *rest)
+        if second_key:
+            self.second_key = occurrence_key(second_key, step_log.count_call(second_key, None))
+
+
 class _ReadingStep(BlockingStep[[], int]):
-    _call_class = _Reading
+    _call_class = _BlockingReading
 
 
 class _AsyncReadingStep(AwaitedStep[[], int]):
@@ -185,16 +195,22 @@ PARTS_MAX: Final = 20  # Per argument.
 _VALUE_TYPES: Final = (str, int, float, bytes, enum.Enum, UUID, Decimal, date, PurePath, range)
 
 
-def identify_thread(caller: FrameType) -> bytes:
-    """Return a hash of the application's calls that have led to the frame ``caller``."""
+def identify_thread(caller: FrameType) -> tuple[bytes, bytes]:
+    """Return two hashes of the application's calls that have led to the frame ``caller``.
+
+    Only the first includes the items of a list that is the thread's only argument, which is usually its chunk of work.
+    """
     frames = [frame for frame in frames_from(caller) if is_application_module(module_of(frame))]
     parts: list[object] = []
+    inputs: list[object] = []
     for frame in frames:
         inputs = inputs_of(frame)
-        if frame is frames[-1] and _takes_only_one_argument(frame.f_code) and type(inputs[-1]) is list:
-            inputs[-1] = tuple(inputs[-1][:PARTS_MAX])  # The thread works on a chunk of items.
         parts += [frame.f_code.co_name, *[list(_iter_values(value)) for value in inputs]]
-    return digest(repr(parts).encode(errors="replace"))
+    without_chunk = digest(repr(parts).encode(errors="replace"))
+    if inputs and _takes_only_one_argument(frames[-1].f_code) and type(chunk := inputs[-1]) is list:
+        parts[-1] = list(_iter_values(tuple(chunk[:PARTS_MAX])))
+        return digest(repr(parts).encode(errors="replace")), without_chunk
+    return without_chunk, without_chunk
 
 
 def _takes_only_one_argument(code: CodeType) -> bool:
