@@ -27,6 +27,7 @@ _LOAD_VARIABLE: Final = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME") 
 _LOAD_ATTRIBUTE: Final = ("LOAD_ATTR", "LOAD_METHOD")
 _IGNORED: Final = ("PUSH_NULL", "EXTENDED_ARG", "NOP", "KW_NAMES", "LOAD_CONST")  # They may share the callee's span.
 _KEEPING: Final = ("STORE_", "RETURN_VALUE", "POP_JUMP", "TO_BOOL", "UNARY_NOT", "LIST_APPEND", "FORMAT_")
+_STATEMENTS: Final = ("STORE_", "POP_TOP", "FOR_ITER", "RETURN_", "JUMP_")
 _UNKNOWN: Final = object()
 
 
@@ -52,6 +53,21 @@ def is_result_kept(code: CodeType, offset: int) -> bool:
     """Return whether the code stores, returns or tests the result of the call at ``offset``."""
     following = next((each.opname for each in dis.get_instructions(code) if each.offset > offset), "")
     return following.startswith(_KEEPING)
+
+
+@lru_cache(_CALL_SITES_MAX)
+def is_loop_condition(code: CodeType, offset: int) -> bool:
+    """Return whether the call at ``offset`` is only tested, before a loop's iteration has run any other statement."""
+    instructions = list(dis.get_instructions(code))
+    heads = [each.argval for each in instructions if each.opname == "JUMP_BACKWARD" and each.argval <= offset]
+    if not heads:
+        return False
+    for instruction in instructions:
+        if instruction.offset >= max(heads) and instruction.opname.startswith(_STATEMENTS):
+            break
+        if instruction.offset > offset and instruction.opname.startswith("POP_JUMP"):
+            return True
+    return False
 
 
 def notify_if_dropped(caller: FrameType, result: object, callback: Callable[[], None]) -> None:

@@ -5,6 +5,7 @@ import csv
 import gc
 import io
 from collections import defaultdict, deque
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
@@ -588,6 +589,79 @@ def test_exchanged_readings_pause_the_task(is_reordered: bool, is_ticking: bool,
         assert divergence.cause == Cause.CHANGED_VALUE
         rig.resolve(Action.SKIP, divergence)
     rig.completes(job)
+
+
+def stamp_after(take: Callable[[], int | None], times: dict[int, datetime]) -> None:
+    while (item := take()) is not None:
+        process_item(item)
+        times[item] = now()
+
+
+def stamp_after_in_helper(take: Callable[[], int | None], times: dict[int, datetime]) -> None:
+    def handle(item: int) -> datetime:
+        process_item(item)
+        return now()
+
+    for item in iter(take, None):
+        times[item] = handle(item)
+
+
+def work_until_deadline(take: Callable[[], int | None], _times: dict[int, datetime]) -> None:
+    while now().year < 3000 and (item := take()) is not None:
+        process_item(item)
+
+
+def stop_at_deadline(take: Callable[[], int | None], _times: dict[int, datetime]) -> None:
+    while True:
+        if now().year > 3000 or (item := take()) is None:
+            break
+        process_item(item)
+
+
+def stamp_before(take: Callable[[], int | None], times: dict[int, datetime]) -> None:
+    while (item := take()) is not None:
+        times[item] = now()
+        process_item(item)
+
+
+def check_each_item(take: Callable[[], int | None], _times: dict[int, datetime]) -> None:
+    for item in iter(take, None):
+        if now().year > item:
+            process_item(item)
+
+
+@pytest.mark.parametrize(
+    ("work", "pauses"),
+    [
+        (stamp_after, False),
+        (stamp_after_in_helper, False),
+        (work_until_deadline, False),
+        (stop_at_deadline, False),
+        (stamp_before, True),
+        (check_each_item, True),
+    ],
+)
+def test_queue_worker_pauses_only_if_an_item_gets_another_reading(work: Any, pauses: bool) -> None:
+    rig, items = Deployment(), [0, 1, 2]
+
+    def job() -> dict[int, datetime]:
+        pending, times = items.copy(), dict[int, datetime]()
+
+        def take() -> int | None:
+            rig.now += 1_000
+            return pending.pop() if pending else None
+
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(copy_context().run, work, take, times).result()
+        return times
+
+    rig.now = 1_000
+    first = rig.completes(job)
+    items.reverse()
+    if pauses:
+        assert rig.pauses(job).cause == Cause.CHANGED_VALUE
+    else:
+        assert rig.completes(job) == first
 
 
 # ---- Reasons to compensate ---------------------------------------------------------------------------

@@ -13,6 +13,7 @@ from __future__ import annotations
 import enum
 import inspect
 import sys
+import threading
 from collections.abc import Iterator, Mapping
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -31,7 +32,7 @@ from tq.durable.operations.keys import digest, occurrence_key
 from tq.durable.operations.step import AwaitedStep, BlockingStep
 from tq.durable.operations.step_call import HarmlessCall, StepIdentity
 from tq.durable.replay.branches import PREVIOUS_STEP_KEY
-from tq.durable.replay.call_sites import is_application_module
+from tq.durable.replay.call_sites import is_application_module, note_reading
 from tq.model import step_record
 from tq.runtime.frames import caller_frame, frames_from, inputs_of, module_of
 from tq.serialization.model_converter import IS_READING_BACK
@@ -157,9 +158,15 @@ class _BlockingReading(_Reading):
     def __init__(self, identity: StepIdentity, context: DurableContext, *rest: Any) -> None:
         step_log, previous_key, second_key = context.ensure_step_log(), PREVIOUS_STEP_KEY.get(), b""
         if step_log.history.is_strict and not step_log.is_main_branch():
+            last_call = step_log.last_calls.get(threading.get_ident())
+            follows_own_step = last_call is not None and last_call.key == previous_key
+            note_reading(follows_own_step=follows_own_step)
             thread, without_chunk = identify_thread(caller_frame())
             PREVIOUS_STEP_KEY.set(digest(previous_key, thread))  # A reading's key derives from this variable.
-            if without_chunk != thread:  # The threads may share that list, whose items then depend on their timing.
+            # The threads may share a list or dict, whose items then depend on their timing.
+            if follows_own_step:
+                second_key = identity.keys_for((), {}, previous_key).key
+            elif without_chunk != thread:
                 second_key = identity.keys_for((), {}, digest(previous_key, without_chunk)).key
         super().__init__(identity, context, *rest)
         if second_key:

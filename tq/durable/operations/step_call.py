@@ -33,6 +33,7 @@ from tq.durable.operations.undo import RESOURCE_ADVICE, unfit_arguments_error
 from tq.durable.operations.wrong_calls import check_not_skipped
 from tq.durable.replay import cancellations
 from tq.durable.replay.branches import PREVIOUS_STEP_KEY, Branch, current_branch, is_cancellation
+from tq.durable.replay.call_sites import may_share_item_with_reading
 from tq.durable.replay.step_log import StepLog, ambiguous_owner_error
 from tq.durable.replay.warnings import warn_shared_method
 from tq.errors import InvalidRequest
@@ -124,7 +125,7 @@ class StepCall(DurableOperation):
     def begin(self, *, is_step: bool = True) -> Effects[bool]:
         if self.kind is Kind.CUT:  # The wait for the cancellation never reaches `replay`.
             self._pause_if_unfixed(self.record.changed_argument)
-        if self._has_exchanged_reading():
+        if self._has_exchanged_reading() and may_share_item_with_reading():
             problem = (
                 f"a thread that calls step `{self.name}` has received another thread's `now()` in a replay, because "
                 "tq cannot tell the threads apart. Pass each item to its thread's function as an argument, or read "

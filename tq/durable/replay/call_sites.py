@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import inspect
 import sys
+import threading
 from collections.abc import Coroutine, Iterable
+from contextvars import ContextVar
 from types import CodeType, FrameType
 from typing import Any, Final, NamedTuple
 
 from tq.durable.replay.branches import current_asyncio_tasks
 from tq.durable.replay.loops import task_frames
-from tq.runtime.discarded_result import call_location, is_result_kept
+from tq.runtime.discarded_result import call_location, is_loop_condition, is_result_kept
 from tq.runtime.frames import current_frames, frames_from, module_of, thread_frame
 from tq.util.event_loop import current_loop_task
 
@@ -69,6 +71,43 @@ def _first_site(frames: Iterable[FrameType], outermost: FrameType | None = None)
         if frame is outermost or module == _INVOKING_MODULE:
             break
     return None
+
+
+# ---- Readings of the clock ---------------------------------------------------------------------------
+# A thread that takes items from a queue gets other items in a replay. The reading before a step then differs too, which
+# is harmless if that reading does not belong to the step's item.
+
+
+class _Reading(NamedTuple):
+    thread_id: int
+    calls: list[tuple[CodeType, int]]
+    follows_own_step: bool
+
+
+_LAST_READING: Final[ContextVar[_Reading | None]] = ContextVar("tq_last_reading", default=None)
+
+
+def note_reading(*, follows_own_step: bool) -> None:
+    """Note where the calling thread reads the clock, and whether the same thread has called the previous step."""
+    _LAST_READING.set(_Reading(threading.get_ident(), _application_calls(), follows_own_step))
+
+
+def may_share_item_with_reading() -> bool:
+    """Return whether the thread's last reading may belong to the same item as the step that the thread is calling.
+
+    It does not if it follows a step further down in the code, and so belongs to a loop's previous iteration. Nor does
+    it if it was a loop's condition, which is tested before the thread takes an item.
+    """
+    reading = _LAST_READING.get()
+    if reading is None or reading.thread_id != threading.get_ident() or not reading.calls:
+        return True
+    is_further_down = [offset for _, offset in reading.calls] > [offset for _, offset in _application_calls()]
+    return not (is_further_down and reading.follows_own_step) and not is_loop_condition(*reading.calls[-1])
+
+
+def _application_calls() -> list[tuple[CodeType, int]]:
+    """Return the code and the offset of each call that the application is making, the outermost first."""
+    return [call_location(frame) for frame in current_frames() if is_application_module(module_of(frame))][::-1]
 
 
 # ---- Steps that were never awaited -------------------------------------------------------------------

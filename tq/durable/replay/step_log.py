@@ -246,6 +246,7 @@ class StepLog:
         # The number of step calls so far with each key, which is a hash of the name and the arguments.
         self._call_counts: dict[bytes, int] = {}
         self._call_total = 0
+        self.last_calls: dict[int, Call] = {}  # Those of the threads that the task has started, by thread ID.
         self.size_call_counts: Counter[bytes] = Counter()  # The calls of `history_size()`, by the preceding step's key.
         # The function or bound object that first used each step key.
         self._owners: dict[bytes, object] = {}
@@ -393,6 +394,8 @@ class StepLog:
             self._call_total += 1
             if self._main_branch != (threading.get_ident(), loop_task):
                 self.unstarted_steps.is_concurrent = True
+                if loop_task is None:
+                    self.last_calls[threading.get_ident()] = call
             matcher = self.sequencer.matcher
             matcher.match(call)
             if call.same_place is not None and not self.is_checked and self.is_main_branch():
