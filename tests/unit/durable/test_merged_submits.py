@@ -188,6 +188,37 @@ def test_call_that_is_cancelled_during_an_outage_is_not_resent(
     assert family.runs == Counter({0, 1, 2} - {position})
 
 
+@pytest.mark.parametrize("turns", range(3))
+def test_sender_that_is_cancelled_just_after_another_member_ends(turns: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    family, send = Family(), SubmitOperations._send
+
+    @family.parent
+    async def parent() -> list[bool]:
+        branches = [asyncio.create_task(family.child.task(number).aresult()) for number in range(2)]
+        await asyncio.sleep(1)
+        branches[1].cancel()
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        branches[0].cancel()
+        await asyncio.wait(branches)
+        return [branch.cancelled() for branch in branches]
+
+    def stop_node_first(*args: Any, **kwargs: Any) -> Any:
+        monkeypatch.undo()
+        nodes.kill(node)
+        return send(*args, **kwargs)
+
+    with cluster(1, lease=300) as nodes:
+        nodes.use(family.app)
+        handle, node = parent.submit(), nodes.leader
+        monkeypatch.setattr(SubmitOperations, "_send", stop_node_first)
+        nodes.worker(family.app)
+        nodes.advance(3)
+        nodes.restart(node)
+        assert handle.result(timeout=120) == [True, True]
+    assert not family.runs
+
+
 @RUNTIMES
 def test_cleanup_cancels_every_merged_child(runtime: str) -> None:
     family = Family(runtime)

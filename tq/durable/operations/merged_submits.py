@@ -28,7 +28,7 @@ from tq.durable.operations.interfaces import AnyWorkflow
 from tq.durable.operations.operation import DurableOperation
 from tq.durable.operations.submit_records import as_parent
 from tq.errors import TqError
-from tq.util.event_loop import current_loop_library
+from tq.util.event_loop import current_loop_library, current_loop_task
 
 
 class _Request:
@@ -99,6 +99,15 @@ async def _send(request: _Request, leader: DurableOperation, workflow: AnyWorkfl
     step_log.check_open()
     members = dict(request.specs)
     send = as_parent(leader.context, client_call(workflow.app, Client.submit_many, list(members.values())))
+    cancellations = _count_cancellations()
     with suppress(TqError), anyio.CancelScope() as request.scope:
         outcomes = zip(members, await send.arun(), strict=True)
         request.accepted = {member: item for member, item in outcomes if item.outcome in ("created", "duplicate")}
+    # asyncio merges two cancellations in one turn into one error, which older versions of anyio swallow as their own.
+    if request.scope.cancelled_caught and _count_cancellations() > cancellations:
+        raise sys.modules["asyncio"].CancelledError
+
+
+def _count_cancellations() -> int:
+    """Return the number of cancellations that have been requested for the current asyncio task, or 0 on trio."""
+    return current_loop_task().cancelling() if current_loop_library() == "asyncio" else 0
