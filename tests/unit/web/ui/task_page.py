@@ -46,6 +46,5 @@ def page(
         alike=(1, False),
         awaited_signals=[],
         rejected_undos=[["u2", "refund", "this id is taken <"]],
-        is_undone=is_undone,
-        is_key_held=is_key_held,
+        facts={"is_undone": is_undone, "is_key_held": is_key_held},
     )

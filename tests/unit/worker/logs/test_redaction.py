@@ -103,6 +103,7 @@ def warnings(monkeypatch):
     monkeypatch.setattr("tq.testing.worker.capturing_task_logs", nullcontext)
     monkeypatch.setattr(log, "propagate", False)
     monkeypatch.setattr(log, "handlers", [])
+    monkeypatch.setattr(logging, "lastResort", console(level="WARNING"))  # An earlier test may have set up tq's own.
     monkeypatch.setattr(stored_log.StoredLog, "warn", lambda _log, reason: reasons.append(reason))
     log.setLevel(logging.DEBUG)
     structlog.reset_defaults()
