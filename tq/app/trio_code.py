@@ -23,6 +23,7 @@ from tq.durable.operations.pauses import pause_if_matched
 from tq.errors import ConfigError
 from tq.util.error_chain import find_causes
 from tq.util.event_loop import current_loop_library
+lazy from tq.runtime import trio_order
 
 if TYPE_CHECKING:
     from tq.durable.run import StepLog
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 _ADVICE: Final = (
     '. This task runs on asyncio. For code that uses trio, use `App(runtime="trio")` or `@app.task(runtime="trio")`.'
 )
+_TRIO_FREE_MODULES: Final[set[str]] = set()
 _LIBRARY_DIRECTORIES: Final = ("site-packages", "dist-packages")
 _NESTED_IMPORT: Final = re.compile(rb"^[ \t]+(?:import|from) ", re.MULTILINE)
 
@@ -71,23 +73,38 @@ def reject_trio_imports(definitions: Sequence[Definition], helpers: Sequence[obj
 
     ``checked`` has the modules that earlier calls have accepted, and receives those of this call.
     """
-    seen = set(checked)
     for definition in definitions:
-        own = _module_of(definition.function) or ""
-        pending = [*filter(None, map(_module_of, helpers)), own]
-        while pending:
-            if (name := pending.pop()) in seen:
-                continue
-            seen.add(name)
-            imported = set(_find_imports(name, own.partition(".")[0]))
-            if any(map(_is_trio, imported)):
-                raise ConfigError(
-                    f"cannot choose an event loop for task {definition.name}, because its code includes the module "
-                    f'{name}, which imports trio. Give the app or the task `runtime="trio"`, or `runtime="asyncio"` if '
-                    "the task does not call trio."
-                )
-            pending += sorted(imported)
+        if (name := _find_trio_import(definition, helpers, checked)) is not None:
+            raise ConfigError(
+                f"cannot choose an event loop for task {definition.name}, because its code includes the module "
+                f'{name}, which imports trio. Give the app or the task `runtime="trio"`, or `runtime="asyncio"` if '
+                "the task does not call trio."
+            )
+
+
+def fix_order_if_using_trio(definition: Definition) -> None:
+    """Have an embedded worker fix trio's order if a ``def`` task may call ``trio.run``.
+
+    The task may start a step history there, and a replay must repeat the order before its first step too.
+    """
+    if trio_order.is_awaiting_demand() and _find_trio_import(definition, (), _TRIO_FREE_MODULES) is not None:
+        trio_order.require_fifo_scheduling()
+
+
+def _find_trio_import(definition: Definition, helpers: Sequence[object], checked: set[str]) -> str | None:
+    """Return a module of the task's code that imports trio. If there is none, add all its modules to ``checked``."""
+    own, seen = _module_of(definition.function) or "", set[str]()
+    pending = [*filter(None, map(_module_of, helpers)), own]
+    while pending:
+        if (name := pending.pop()) in seen or name in checked:
+            continue
+        seen.add(name)
+        imported = set(_find_imports(name, own.partition(".")[0]))
+        if any(map(_is_trio, imported)):
+            return name
+        pending += sorted(imported)
     checked |= seen
+    return None
 
 
 def _is_trio(module: str) -> bool:

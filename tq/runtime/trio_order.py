@@ -2,8 +2,8 @@
 
 Trio reverses each batch of ready tasks at random, so that programs do not rely on their order. The branches of a
 durable task would then take a lock in another order on replay. Trio has no public setting for this, so its private
-random generator is replaced, which affects all trio code in the process. A worker therefore does that only once it
-runs a task that needs it.
+random generator is replaced, which affects all trio code in the process. An embedded worker therefore does that only
+once it runs a task that needs it.
 
 Trio also orders timers with equal deadlines by their memory address. Such ties are common on a virtual clock, so the
 timers are numbered in the order in which they were set instead.
@@ -41,6 +41,10 @@ class _SharedPatches:
         with self._lock:
             self._open_blocks += 1
 
+    @property
+    def is_awaiting_demand(self) -> bool:
+        return bool(self._open_blocks) and not self._is_applied
+
     def apply(self) -> None:
         if self._is_applied:  # Handlers' threads can be interrupted, so they must rarely take the lock.
             return
@@ -76,6 +80,11 @@ def fifo_scheduling_on_demand() -> Iterator[None]:
     """Like ``fifo_scheduling``, but leave trio unchanged until ``require_fifo_scheduling`` is called."""
     with _PATCHES:
         yield
+
+
+def is_awaiting_demand() -> bool:
+    """Return whether a block of ``fifo_scheduling_on_demand`` is open and has left trio unchanged so far."""
+    return _PATCHES.is_awaiting_demand
 
 
 def require_fifo_scheduling() -> None:

@@ -79,10 +79,18 @@ def test_trio_is_patched_only_between_the_demand_and_the_end_of_the_block() -> N
 
 
 @pytest.mark.parametrize(
-    ("declaration", "is_async", "is_patched"),
-    [("task", False, False), ("task", True, False), ("durable_task", True, False), ("durable_task", False, True)],
+    ("declaration", "is_async", "imports_trio", "is_patched"),
+    [
+        ("task", False, False, False),
+        ("task", False, True, True),  # It may call its first step inside `trio.run`.
+        ("task", True, True, False),
+        ("durable_task", True, True, False),
+        ("durable_task", False, False, True),
+    ],
 )
-def test_only_a_run_that_may_use_trio_demands_the_order(declaration: str, is_async: bool, is_patched: bool) -> None:
+def test_only_a_run_that_may_use_trio_demands_the_order(
+    declaration: str, is_async: bool, imports_trio: bool, is_patched: bool
+) -> None:
     app, original = App(runtime="asyncio"), _run._r
 
     def blocking() -> bool:
@@ -91,6 +99,8 @@ def test_only_a_run_that_may_use_trio_demands_the_order(declaration: str, is_asy
     async def awaited() -> bool:
         return blocking()
 
+    if not imports_trio:
+        blocking.__module__ = "builtins"
     task = getattr(app, declaration)(name="probe")(awaited if is_async else blocking)
     with fifo_scheduling_on_demand(), memory_broker() as broker:
         broker.run(app)
