@@ -23,6 +23,7 @@ from tq.worker.logs import stored as stored_log
 log = logging.getLogger("embedded_shop")
 structured = structlog.get_logger("embedded_shop")
 PLAIN, REDACTED = ["password hunter2"], ["password ***"]
+LAST_RESORT = logging.lastResort
 _cleanup = ExitStack()
 
 
@@ -103,7 +104,7 @@ def warnings(monkeypatch):
     monkeypatch.setattr("tq.testing.worker.capturing_task_logs", nullcontext)
     monkeypatch.setattr(log, "propagate", False)
     monkeypatch.setattr(log, "handlers", [])
-    monkeypatch.setattr(logging, "lastResort", console(level="WARNING"))  # An earlier test may have set up tq's own.
+    monkeypatch.setattr(logging, "lastResort", LAST_RESORT)  # An earlier test may have set up tq's own.
     monkeypatch.setattr(stored_log.StoredLog, "warn", lambda _log, reason: reasons.append(reason))
     log.setLevel(logging.DEBUG)
     structlog.reset_defaults()
