@@ -2,7 +2,7 @@
 
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 
 import pytest
 from fastapi import Depends, FastAPI
@@ -123,10 +123,28 @@ def test_dependency_that_does_not_cover_its_route_raises(engine, is_async):
             yield
 
     api = FastAPI(dependencies=[Depends(abegin if is_async else begin)])
-    api.post("/")(lambda: ship.submit().id)
+    submitted = []
+    api.post("/")(lambda: submitted.append(ship.submit()))
     with nullcontext() if is_async else pytest.raises(InvalidState):
         TestClient(api).post("/").raise_for_status()
-    assert count_rows(engine) == is_async
+    assert count_rows(engine) == len(submitted) == is_async
+
+
+def test_route_may_open_its_block_through_a_context_manager(engine):
+    @contextmanager
+    def begin():
+        with Session(engine) as session, session.begin(), outbox(session):
+            yield
+
+    api = FastAPI()
+
+    @api.post("/")
+    def order():
+        with begin():
+            ship.submit()
+
+    TestClient(api).post("/").raise_for_status()
+    assert count_rows(engine) == 1
 
 
 def test_error_for_a_dropped_table_gives_the_fix(engine):
