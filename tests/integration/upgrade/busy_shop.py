@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import inspect
 import os
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 
 from tq import App, sleep, step
-from tq.durable.replay import step_log
 
 DEPLOY = int(os.environ.get("DEPLOY", "1"))
 LEDGER = "ledger.txt"  # `suspended.take_effects` reads this file.
@@ -25,6 +26,7 @@ ORDERS_IN_FLIGHT = 3  # An unlimited load would starve the brokers of CPU.
 
 # The test process imports this module too. A patch there would change every other test that runs in that process.
 if "DEPLOY" in os.environ:
+    step_log = import_module("tq.durable.replay.step_log" if find_spec("tq.durable") else "tq.worker.durable.step_log")
     assert step_log.PATIENCE_MS  # Fails if the patched name no longer exists.
     step_log.PATIENCE_MS = 50  # By default, a task pauses after ten seconds, and each automatic try doubles that.
 

@@ -1,12 +1,14 @@
-"""A task that returns a workflow of several requests. It also runs on 0.14.0, so it imports only ``tq``."""
+"""A task that returns a workflow of several requests. It also runs on 0.14.0."""
 
 import os
 import signal
+from importlib import import_module
+from importlib.util import find_spec
 
 from tq import App, ClientMiddleware, current, group
-from tq.calls import submit
 
 RECIPIENTS = list(range(10))
+submit = import_module("tq.calls.submit" if find_spec("tq.calls") else "tq.app.workflows.submit")
 submit.BATCH_BYTES_MAX = 40  # A request then holds three calls.
 
 

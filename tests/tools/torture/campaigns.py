@@ -7,15 +7,18 @@ from __future__ import annotations
 
 import random
 import uuid
+from importlib import import_module
+from importlib.util import find_spec
 
 from tests.tools.torture import work
 from tests.tools.torture.campaign_checks import RECIPIENTS
 from tests.tools.torture.documents import app
 from tests.tools.torture.orders import LEDGER, RETRY
 from tq import current, group
-from tq.calls import submit as workflow_submit
 from tq.errors import TqError
 
+# The previous release runs this module too.
+workflow_submit = import_module("tq.calls.submit" if find_spec("tq.calls") else "tq.app.workflows.submit")
 workflow_submit.BATCH_BYTES_MAX = 200  # A request then holds three mails. The orders' groups still fit into one.
 
 
