@@ -49,18 +49,16 @@ def start_cleanup(broker, app, visit, *, cancels=True):
 
 
 @pytest.mark.parametrize(
-    ("fails", "wait", "state", "warning_count"),
-    [(False, 60, "cancelled", 0), (True, 60, "dead", 0), (False, 2, "waiting", 1), (False, None, "waiting", 0)],
+    ("fails", "wait", "state"),
+    [(False, 60, "cancelled"), (True, 60, "dead"), (False, 2, "waiting"), (False, None, "waiting")],
 )
-def test_cancellation_waits_for_the_cleanup(caplog, fails, wait, state, warning_count):
+def test_cancellation_waits_for_the_cleanup(fails, wait, state):
     app, visit = build_saga(fail_times(1), fails=fails)
     with memory_broker() as broker:
         old = start_cleanup(broker, app, visit, cancels=not fails)
-        caplog.clear()
         with pytest.raises(NotFound) as raised:
             app.client.cancel(KEY, wait=wait)
         assert (raised.value.detail["cleaning"], old.status().state) == ([old.id], state)
-        assert len([record for record in caplog.records if record.name == "tq.client"]) == warning_count
 
 
 def test_finished_cleanup_is_not_reported():

@@ -8,16 +8,13 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
-from typing import Any, Final
+from typing import Any
 
 from tq.app.embedded.interfaces import EmbeddableApp
 from tq.app.import_paths import MAIN_MODULES, find_import_path, module_name
 from tq.errors import ConfigError
-from tq.net.embedded.log import get_log
 from tq.runtime.frames import current_frames, module_of
 from tq.worker.handlers import Handlers, LoadedApp
-
-EXCLUSIVE_OPTIONS: Final = ("unique", "order_key", "concurrency_key")
 
 
 def load_app(app: EmbeddableApp, resources: Mapping[str, Any]) -> tuple[LoadedApp, str]:
@@ -26,7 +23,6 @@ def load_app(app: EmbeddableApp, resources: Mapping[str, Any]) -> tuple[LoadedAp
     factories = app.resources | {name: _provide(value) for name, value in resources.items()}
     loaded = LoadedApp(app.handlers, app.worker_middleware, factories, app)
     _check_resources(app, loaded.handlers, resources)
-    _warn_about_overlaps(app, loaded.handlers)
     return loaded, target or _find_child_target(app, loaded.handlers)
 
 
@@ -45,22 +41,6 @@ def _check_resources(app: EmbeddableApp, handlers: Handlers, resources: Mapping[
                     f"task {handler.type} runs in a child process, which cannot share the resource {name!r} of this "
                     f"process. Register a factory with `@app.resource({name!r})`."
                 )
-
-
-def _warn_about_overlaps(app: EmbeddableApp, handlers: Handlers) -> None:
-    for handler in handlers:
-        task = app.tasks.get(handler.type)
-        if task is None or handler.executor != "thread":
-            continue
-        has_slot = task.call_limits is not None and task.call_limits.slot_names
-        is_exclusive = has_slot or any(map(task.chosen.get, EXCLUSIVE_OPTIONS))
-        if is_exclusive and (task.chosen.get("timeout") or task.chosen.get("deadline")):
-            get_log().warning(
-                "tq: task %s has a time limit together with a key or a concurrency limit. An embedded worker does not "
-                "interrupt threads, so an attempt that times out can overlap the next task. Declare it with "
-                'executor="process".',
-                handler.type,
-            )
 
 
 def _find_child_target(app: EmbeddableApp, all_handlers: Handlers) -> str:

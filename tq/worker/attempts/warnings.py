@@ -62,10 +62,10 @@ class CleanupWarnings:
 
 QUEUE_CHECKS_MAX: Final = 1_000
 OVERRUN_MS: Final = 1_000  # A handler that can be interrupted normally stops within this time.
-OVERRUN_EVENT: Final = "handler is still running after its timeout or deadline, so the next task can overlap it"
+OVERRUN_EVENT: Final = "handler is still running after its timeout or deadline, and keeps its keys and limits"
 EXTRA_RUN_HINTS: Final = {
     OVERRUN_EVENT: (
-        "keys, concurrency limits and schedules do not wait for such a handler. "
+        "the next tasks with those keys, limits or schedules wait until it ends. "
         "Give each blocking call a timeout that is shorter than the task's"
     ),
 }
@@ -102,7 +102,7 @@ class ExtraRunWarnings:
         """Report a handler that is still running ``OVERRUN_MS`` after its timeout or deadline, if it has exclusions."""
         context = attempt.context
         if exclusions := self._list_exclusions(attempt):
-            self._warn(OVERRUN_EVENT, context.type, attempt.id, despite=exclusions)
+            self._warn(OVERRUN_EVENT, context.type, attempt.id, holds=exclusions)
         elif (key := (context.type, context.queue)) not in self._checked and len(self._checked) < QUEUE_CHECKS_MAX:
             self._checked.add(key)
             self._unchecked[key] = attempt.id
@@ -120,7 +120,7 @@ class ExtraRunWarnings:
         }
         for (type_, queue), id in unchecked.items():
             if queue in limited:
-                self._warn(OVERRUN_EVENT, type_, id, despite=[f"queue {queue}"])
+                self._warn(OVERRUN_EVENT, type_, id, holds=[f"queue {queue}"])
 
 
 # ---- missing options ---------------------------------------------------------------------------------

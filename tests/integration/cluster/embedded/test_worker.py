@@ -109,7 +109,7 @@ def test_blocked_loop_is_reported_and_claims_nothing(app, directory):
     asyncio.run(main())
 
 
-def test_timed_out_thread_keeps_its_slot_and_is_reported(app, directory, gate, caplog):
+def test_timed_out_thread_keeps_its_slot_and_is_reported(app, directory, gate):
     seen = []
 
     @app.task(timeout=1, order_key="key", retry=ONCE)
@@ -118,7 +118,6 @@ def test_timed_out_thread_keeps_its_slot_and_is_reported(app, directory, gate, c
         seen.append(current().cancelled)
 
     with app.embedded(directory, concurrency=1) as embedded:
-        assert stuck.name in caplog.text
         with pytest.raises(TaskFailed):
             stuck.submit().result(timeout=WAIT_S)
         until(embedded.health_problem)

@@ -37,7 +37,7 @@ def test_overrun_with_a_key_is_reported(time_limit, key):
     app = App()
     task = app.task(name="write", retry=ONCE)(block).options(**{time_limit: 3, key: "page"})
     (warning,) = run_twice(app, task.submit, OVERRUN_EVENT)
-    assert (warning["type"], warning["despite"]) == ("write", [key])
+    assert (warning["type"], warning["holds"]) == ("write", [key])
 
 
 @pytest.mark.parametrize("options", [{"during": "pending"}, {"seconds": 4}])
@@ -58,7 +58,7 @@ def test_overrun_is_reported_only_for_concurrency_limits(owner, value, expected)
     async def write() -> None:
         await call()
 
-    assert [warning["despite"] for warning in run_twice(app, write.submit, OVERRUN_EVENT)] == expected
+    assert [warning["holds"] for warning in run_twice(app, write.submit, OVERRUN_EVENT)] == expected
 
 
 @pytest.mark.parametrize(("overlap", "expected"), [("skip", [["schedule write"]]), ("allow", [])])
@@ -69,7 +69,7 @@ def test_overrun_is_reported_only_for_a_schedule_without_overlap(overlap, expect
         worker = broker.run(app)
         broker.advance(90)
         assert broker.client.list(type="write", state="dead").tasks
-        assert [fields["despite"] for name, fields in worker.log_events if name == OVERRUN_EVENT] == expected
+        assert [fields["holds"] for name, fields in worker.log_events if name == OVERRUN_EVENT] == expected
 
 
 @pytest.mark.parametrize(("settings", "expected"), [({"concurrency": 1}, [["queue default"]]), ({"rate": "9/s"}, [])])
@@ -81,7 +81,7 @@ def test_overrun_is_reported_for_the_concurrency_limit_of_its_queue(settings, ex
         worker = broker.run(app)
         task.submit_many([(), ()])
         broker.advance(20)
-        assert [fields["despite"] for name, fields in worker.log_events if name == OVERRUN_EVENT] == expected
+        assert [fields["holds"] for name, fields in worker.log_events if name == OVERRUN_EVENT] == expected
 
 
 def test_handler_that_stops_in_time_is_not_reported():
