@@ -20,10 +20,6 @@ class Site:
         self._cluster, self._app, self._cases = cluster, app, cases
         self._workers = [cluster.run(app, concurrency=SLOTS)]
 
-    def has_warned(self, event: str, case: Case) -> bool:
-        lines = (line for worker in self._workers for line in worker.log_events)
-        return any(name == event and fields["type"] == case.name for name, fields in lines)
-
     def kill_worker(self) -> None:
         self._lose_runs()
         self._workers[0].kill()

@@ -1,7 +1,7 @@
 """Crosses the guides' guarantees with ordinary events and options.
 
 A *row* is one guarantee and one event. A case of a row passes if the guarantee holds, if tq rejects its options, or if
-the guides state the exception and tq logs the warning that belongs to it.
+the guides state the exception.
 """
 
 from __future__ import annotations
@@ -16,15 +16,8 @@ from tests.simulation.guarantees.events import EVENTS, Site
 from tq import App
 from tq.errors import ConfigError, InvalidRequest
 from tq.testing import cluster
-from tq.worker.attempts.warnings import OVERRUN_EVENT
 
 ROWS = [(name, event) for event in EVENTS for name, guarantee in GUARANTEES.items() if event in guarantee.events]
-EXCLUSIONS = (
-    "last_debounced_call_wins",
-    "ordered_tasks_run_in_turn",
-    "concurrency_limit_holds",
-    "schedule_continues_without_overlap",
-)
 PAIRS = 5
 EVENT_AT_S = 5
 SETTLE_S = 160
@@ -60,7 +53,7 @@ def check_row(name: str, event_name: str, choices: list[dict[str, Any]], seed: i
         errors = list(_resume(checks).values())
         event.occur(site)
         simulation.advance(SETTLE_S)
-        errors += [error for case, error in _resume(checks).items() if not _is_exception(name, event_name, case, site)]
+        errors += [error for case, error in _resume(checks).items() if not _is_exception(event_name, case)]
     if errors:
         raise ExceptionGroup(f"{name} does not hold after the event {event_name!r}", errors)
     return len(checks)
@@ -77,11 +70,9 @@ def _resume(checks: dict[Case, Iterator[None]]) -> dict[Case, AssertionError]:
     return errors
 
 
-def _is_exception(name: str, event: str, case: Case, site: Site) -> bool:
+def _is_exception(event: str, case: Case) -> bool:
     """Return whether the manual states that the guarantee does not cover this case."""
     options = case.options
-    if event == "blocked call":
-        return name in EXCLUSIONS and site.has_warned(OVERRUN_EVENT, case)
     if event == "silent worker":  # A timeout can use an attempt before tq notices the loss.
         statuses = [handle.status() for handle in case.handles.values()]
         return bool(options.timeout) and any(status.attempt > 1 or status.state == "dead" for status in statuses)
