@@ -19,6 +19,9 @@ def standard_locks() -> list[threading.RLock]:
 
 def _find_locks() -> list[threading.RLock]:
     handlers = [reference() for reference in list(vars(logging)["_handlerList"])]
+    # `dictConfig` empties that list, although loggers that it does not name keep their handlers.
+    for logger in [logging.root, *logging.root.manager.loggerDict.copy().values()]:
+        handlers += getattr(logger, "handlers", ())
     locks: list[Any] = [vars(logging)["_lock"], vars(threading)["_active_limbo_lock"]]
     locks += [getattr(handler, "lock", None) for handler in handlers]
     # A handler may have replaced its lock with one that has no owner.

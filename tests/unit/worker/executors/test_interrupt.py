@@ -173,3 +173,13 @@ def test_interrupt_does_not_hang_thread_start(monkeypatch: pytest.MonkeyPatch, r
     for thread in threads:
         thread.join(60)
         assert not thread.is_alive()
+
+
+def test_lock_of_a_handler_from_before_a_configuration_is_released(monkeypatch: pytest.MonkeyPatch) -> None:
+    handler = logging.StreamHandler()
+    monkeypatch.setattr(logging.getLogger("configured_earlier"), "handlers", [handler])
+    monkeypatch.setattr(logging, "_handlerList", [])  # As after `dictConfig`.
+    handler.acquire()
+    release_leaked_locks()
+    with pytest.raises(RuntimeError):
+        handler.release()
