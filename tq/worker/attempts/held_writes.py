@@ -124,7 +124,7 @@ class HeldLogs:
             self._delayed[context], self.is_in_use = (write, 0 if request.is_last else due_ms), True
 
     def limit_wait(self, read: Pending) -> Pending:
-        """Return the request to send for ``read``, whose handler is told to start if the response takes too long."""
+        """Return the request to send for ``read``. If the response takes too long, the handler starts without it."""
         context = read.context
         deadline_ms = None if context.deadline is None else context.deadline * 1000 - self._clock.wall_ms()
         shares_ms = [round(ms * READ_WAIT_SHARE) for ms in (context.timeout_ms, deadline_ms) if ms is not None]
