@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import compileall
+import configparser
 import subprocess
 import tarfile
 import tomllib
@@ -101,11 +102,16 @@ def unpack_compiled(directory: Path, commit: str) -> Path:
 
 
 def install(directory: Path, commit: str) -> Path:
-    """Like ``unpack_compiled``, but add package metadata, so that the code reports the release's version."""
+    """Like ``unpack_compiled``, but add package metadata, with the release's version and entry points."""
     unpack_compiled(directory, commit)
-    project = subprocess.check_output(["git", "show", f"{commit}:pyproject.toml"], cwd=ROOT, text=True, timeout=60)
-    version = tomllib.loads(project)["project"]["version"]
+    text = subprocess.check_output(["git", "show", f"{commit}:pyproject.toml"], cwd=ROOT, text=True, timeout=60)
+    project = tomllib.loads(text)["project"]
+    version = project["version"]
     metadata = directory / f"tq-{version}.dist-info"
     metadata.mkdir()
     (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: tq\nVersion: {version}\n")
+    entry_points = configparser.ConfigParser()
+    entry_points.read_dict(project.get("entry-points", {}))
+    with (metadata / "entry_points.txt").open("w") as file:
+        entry_points.write(file)
     return directory

@@ -15,6 +15,7 @@ from tests.support.fault_injection.machine import Machines
 from tq.bench.testbed import BenchCluster
 
 COUNTERS = {"tq_requests_total": "requests", "tq_log_entries_total": "entries"}
+CELERY_WORKER = [sys.executable, "-m", "celery", "--app", "tests.tools.sweep.celery_tasks", "worker", "--concurrency=2"]
 
 
 def read_cpu_s(cluster):
@@ -59,7 +60,11 @@ def main(nodes, sync_ms):
 
         gc.freeze()
         print(json.dumps(list(ROWS)), flush=True)
+        celery = cluster.sandbox.process("celery", CELERY_WORKER, environ={"TQ_BROKERS": cluster.addresses})
         for line in sys.stdin:
+            if line.startswith("Celery") and celery not in cluster.workers:
+                celery.start()
+                cluster.workers.append(celery)
             print(json.dumps(measure(cluster, *ROWS[line.strip()])), flush=True)
 
 

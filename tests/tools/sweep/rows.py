@@ -1,6 +1,7 @@
 """The sweep's workloads. Each performs a fixed number of operations through an interface that users call."""
 
 import asyncio
+import os
 import sqlite3
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from functools import partial, reduce
 from tempfile import TemporaryDirectory
 
 from tests.tools.sweep import tasks
+from tests.tools.sweep.celery_tasks import echo
 from tests.tools.sweep.tasks import app, plain, unserved
 from tq import JsonCodec, as_completed, group
 from tq.contrib.outbox import Relay, outbox, statements
@@ -41,6 +43,22 @@ def submit_singly(count):
 def call_singly(count):
     for n in range(count):
         plain.submit(n, NOTE).result()
+
+
+def start_singly(count):
+    """Submit each task as soon as the previous one has started."""
+    with TemporaryDirectory() as folder:
+        os.mkfifo(path := f"{folder}/started")
+        with open(path, "r+b", buffering=0) as pipe:  # With a writer, the pipe never reports its end.
+            for _ in range(count):
+                tasks.announce.submit(path)
+                pipe.read(1)
+
+
+def call_celery(burst, count):
+    for _ in range(count // burst):
+        results = [echo.delay(n) for n in range(burst)]
+        assert [result.get() for result in results] == list(range(burst))
 
 
 def read_results(order, count):
@@ -88,6 +106,7 @@ ROWS: dict[str, tuple[int, Callable[[int], object]]] = {
     "Backlog in child processes": (600, partial(drain, tasks.forked)),
     "Single submission": (150, submit_singly),
     "Single submission and result": (80, call_singly),
+    "Single submission until its start": (150, start_singly),
     "Results in order": (1_000, partial(read_results, list)),
     "Results with as_completed": (1_000, partial(read_results, as_completed)),
     "Results with asyncio.gather": (1_000, gather_results),
@@ -109,5 +128,8 @@ ROWS: dict[str, tuple[int, Callable[[int], object]]] = {
     ),
     "CLI command": (1, lambda count: start_python(CLI, "queues", count=count)),
     "Script's first submission": (1, lambda count: start_python(SCRIPT, count=count)),
+    # These come last, because Celery's worker starts with them and is never quite idle.
+    "Celery task and result": (40, partial(call_celery, 1)),
+    "Celery tasks and results in a burst": (200, partial(call_celery, 200)),
 }
 """The number of operations and the workload of each row."""

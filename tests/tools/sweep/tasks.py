@@ -5,6 +5,7 @@ import datetime
 import logging
 import uuid
 from decimal import Decimal
+from pathlib import Path
 from typing import Any
 
 from pydantic import BaseModel
@@ -67,6 +68,11 @@ BACKLOGS = {
 @app.task(name="forked", executor="process")
 def forked(n: int, note: str = "") -> int:
     return n
+
+
+@app.task(name="announce")
+def announce(pipe: str) -> None:
+    Path(pipe).write_bytes(b".")
 
 
 @step
