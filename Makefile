@@ -188,7 +188,7 @@ manifests: $(INSTALLED)  ## regenerate deploy/kubernetes/ from the Helm chart; n
 constraints: $(INSTALLED)  ## pin the newest allowed version of every dependency in deploy/constraints.txt
 	$(BIN)/python -m uv pip compile --quiet --upgrade --universal --python-version 3.15 --all-extras --no-annotate \
 		--custom-compile-command 'make constraints' --output-file $(CONSTRAINTS) \
-		pyproject.toml tests/integration/language_models/requirements.txt
+		pyproject.toml tests/integration/language_models/requirements.txt $(HOST_TESTS)/requirements.txt
 
 test-costs: $(INSTALLED)  ## measure the core's unit tests, and list those that are too costly for the quick suite
 	$(BIN)/python -m tests.tools.costs
