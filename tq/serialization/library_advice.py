@@ -1,4 +1,4 @@
-"""Advice for the classes of popular libraries that tq cannot serialize. The libraries are not imported."""
+"""Advice for the classes of tq and of popular libraries that cannot be serialized. The libraries are not imported."""
 
 from __future__ import annotations
 
@@ -22,6 +22,11 @@ _ADVICE: Final = {
     ("pandas", "Series"): "Send its `.tolist()` and declare a list, as in `list[float]`, or use a custom codec",
     ("pandas", "Timedelta"): f"Declare it as `timedelta`, {_ROUNDING}",
     ("pandas", "Timestamp"): f"Declare it as `datetime`, {_ROUNDING}",
+    ("tq", "TaskHandle"): "Use its `id` instead",
+    (
+        "tq",
+        "Workflow",
+    ): "Return it from a task, alone or in a `group(...)`, or submit it and use its handle's `id`",
     ("uuid_utils", "UUID"): "Create it with `uuid_utils.compat`, which returns a `uuid.UUID`, and declare that type",
 }
 """The advice by top-level package and class name. It applies both to a value and to a declared type."""

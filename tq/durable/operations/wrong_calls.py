@@ -58,16 +58,6 @@ def refuse(
         _OLD_MISTAKES.warn((context.type, name, site), "tq: in task %s at %s, %s", context.type, site, message)
 
 
-def check_submitted(context: DurableContext, name: str, caller: FrameType) -> None:
-    """Refuse the call if the frame ``caller`` discards the result of ``name.task(...)``, which submits nothing."""
-    if is_result_discarded(caller) is Discarded.YES:
-        message = (
-            f"the result of `{name}.task(...)` is discarded, so nothing was submitted. Await it, or call its "
-            "`result()` or `submit()` method."
-        )
-        refuse(context, name, message, is_discarded=True)
-
-
 def check_awaited(context: DurableContext, name: str, caller: FrameType, coroutine: Coroutine[Any, Any, Any]) -> bool:
     """Refuse the call if ``caller`` discards the coroutine of the step ``name``. Return whether it may do so."""
     discarded = is_result_discarded(caller)
@@ -87,10 +77,6 @@ def check_all_awaited(context: DurableContext) -> None:
 
 def _describe_unawaited(name: str) -> str:
     return f"step {name} was never awaited, so it did not run. Write `await {name}(...)` in an `async def` function."
-
-
-if TYPE_CHECKING:
-    pass
 
 
 def require_await[T](name: str, caller: FrameType, coroutine: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
