@@ -63,6 +63,7 @@ class SimulatedClient(Client):
         # The real client objects to a blocking wait on any event loop. Here that applies only inside an async task
         # handler, because a blocking call from the test itself advances the simulation.
         self._operations.would_block_loop = is_in_async_handler
+        self._operations.outbox_log = self._runtime.outbox_log
 
     def read_auth(self) -> list[str] | None:
         """Return the credentials of the ``api_key`` argument. A key in the environment belongs to a real cluster."""

@@ -147,6 +147,7 @@ class SimRuntime(SimCluster):
         # The contexts of this simulation's task attempts, by which ``is_in_handler`` recognizes their code.
         self.contexts: set[AttemptContext | None] = set()
         self.streamed_parts: defaultdict[bytes, StreamBuffer] = defaultdict(lambda: StreamBuffer(0))
+        self.outbox_log: dict[str, str] = {}  # The type of each task that a client has written to an outbox, by ID.
         self.errors: deque[tuple[str, BaseException]] = deque(maxlen=ERRORS_MAX)
         self.partitions: list[set[str]] = []  # Groups that can reach only each other. Empty without a partition.
         self.sync_handlers = SyncHandlers(

@@ -168,6 +168,7 @@ def test_result_timeout_includes_the_explanation(is_async: bool) -> None:
         with pytest.raises(WaitTimeout) as caught:
             trio.run(handle.aresult, 5) if is_async else handle.result(5)
         assert handle.explain().why in str(caught.value)
+        assert "`tq worker MODULE --queues default`" in str(caught.value)
 
 
 @pytest.mark.parametrize(("timeout", "explain_requests"), [(0, 0), (0.001, 1)])

@@ -1,11 +1,16 @@
 """Test brokers show the warnings about an app that production shows, and none about the faults that a test provokes."""
 
+import asyncio
 import itertools
 import logging
+import sqlite3
+from contextlib import closing
 
 import pytest
 
+from tests.support.outbox import begin_outbox
 from tq import App, Retry, current, sleep, step
+from tq.contrib.outbox import Relay, create_tables
 from tq.testing import cluster, inline, memory_broker
 from tq.testing.warning_log import UNSERVED_EVENT
 from tq.worker.attempts.warnings import MISSING_OPTIONS_EVENT
@@ -123,3 +128,18 @@ def test_result_ttl_beyond_the_retention_is_shown_when_the_worker_starts(shown, 
         broker.run(app)
         broker.advance(1)
     assert shown() == [SHORT_RETENTION_EVENT] * is_shown
+
+
+@pytest.mark.parametrize("has_relay", [False, True])
+@pytest.mark.parametrize("route", ["submit", "asubmit", "chain"])
+def test_inline_shows_an_outbox_without_a_relay(tmp_path, caplog, route, has_relay):
+    app, url = App(), f"sqlite:///{tmp_path}/shop.db"
+    work = declare(app)
+    create_tables(url)
+    with inline(app), closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
+        with connection, begin_outbox(connection):
+            call = work.task().then(work.task()) if route == "chain" else work
+            asyncio.run(call.asubmit()) if route == "asubmit" else call.submit()
+        if has_relay:
+            Relay(url, app).send()
+    assert ("Relay(url, app).send()" in caplog.text) != has_relay
