@@ -27,10 +27,10 @@ def warn_shared_keys(count: int, address: str | None, example: str = "") -> None
 
 
 def warn_never_due(count: int) -> None:
-    """Log that the time limits of ``count`` retried tasks end during the retry's delay."""
+    """Log that the time limits of ``count`` selected tasks end during the retry's delay."""
     get_submission_logger("tq.client").warning(
-        "tq: retried %s whose `expires_in` or `deadline` ends before the delay does. Such a task does not run. Cancel "
-        "it, and retry it with a shorter delay.",
+        "tq: the retry does not run %s whose `expires_in` or `deadline` ends before the delay does. Retry such a task "
+        "with a shorter delay. If it is scheduled, cancel it first.",
         pluralize(count, "task"),
     )
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tests.unit.app.shop import ONCE, WORK_S, Shop
-from tq import Debounce, Retry, TaskFailed, group
+from tq import Debounce, InvalidRequest, Retry, TaskFailed, group
 
 pytestmark = pytest.mark.roles(app="operator", reason="calls `retry`")
 
@@ -127,18 +127,85 @@ RETRIES = {
 
 
 @pytest.mark.parametrize("retry", RETRIES)
-@pytest.mark.parametrize(
-    ("limit", "state"), [({}, "completed"), ({"expires_in": 20}, "expired"), ({"deadline": 20}, "dead")], ids=str
-)
-def test_delayed_retry_extends_only_the_queues_expiry_and_otherwise_warns(caplog, retry, limit, state):
+@pytest.mark.parametrize("limit", [{}, {"expires_in": DUE_S + 1}, {"deadline": DUE_S + WORK_S + 1}], ids=str)
+def test_delayed_retry_extends_the_queues_expiry_and_accepts_longer_limits(caplog, retry, limit):
     with Shop().running() as shop:
         shop.client.set_queue("default", expires_in=30)
         handle = group([shop.call("mail", delay=1, **limit)]).submit()
         handle.cancel(wait=60)
         RETRIES[retry](shop, handle)
-        assert sum(record.name == "tq.client" for record in caplog.records) == bool(limit)
         shop.broker.run_until_done()
-        assert shop.find("mail").status().state == state
+        assert shop.find("mail").status().state == "completed"
+    assert not [record for record in caplog.records if record.name == "tq.client"]
+
+
+@pytest.mark.parametrize("retry", RETRIES)
+@pytest.mark.parametrize("option", ["expires_in", "deadline"])
+def test_retry_leaves_a_task_whose_own_limit_would_end_during_the_delay(caplog, retry, option):
+    with Shop().running() as shop:
+        handle = group([shop.call("mail", delay=1, **{option: DUE_S})]).submit()
+        handle.cancel(wait=60)
+        if retry == "filter":
+            job = RETRIES[retry](shop, handle)
+            assert (job.done, job.never_due) == (0, 1)
+            assert "shorter delay" in caplog.text
+        else:
+            with pytest.raises(InvalidRequest, match=f"`{option}`.*shorter"):
+                RETRIES[retry](shop, handle)
+        assert shop.find("mail").status().state == "cancelled"
+
+
+@pytest.mark.parametrize("way", ["original handle", "saved ID", "returns"])
+@pytest.mark.parametrize("shape", SHAPES)
+def test_rejected_delay_restarts_no_part(shape, way):
+    def build():
+        return SHAPES[shape](shop, shop.call("mail", deadline=DUE_S))
+
+    shop = Shop()
+    parent = shop.returns(build)
+    with shop.running():
+        handle = (parent if way == "returns" else build()).submit()
+        shop.advance(1)
+        handle.cancel(wait=60)
+        shop.broker.run_until_done()
+        with pytest.raises(InvalidRequest, match="`deadline`"):
+            (shop.app.workflow(handle.id) if way == "saved ID" else handle).retry(delay=DUE_S)
+        assert {task.state for task in shop.client.list_all()} <= {"cancelled", "skipped"}
+
+
+@pytest.mark.parametrize("way", ["returns", "awaits"])
+def test_delay_must_fit_the_deadline_of_a_parent(way):
+    shop = Shop()
+    parent = getattr(shop, way)(lambda: shop.call("mail"))
+    with shop.running():
+        shop.broken = {"mail"}
+        handle = parent.options(deadline=DUE_S).submit()
+        shop.broker.run_until_done()
+        with pytest.raises(InvalidRequest, match="`deadline`"):
+            handle.retry(delay=DUE_S)
+        assert handle.status().state == "dead"
+
+
+@pytest.mark.parametrize("case", ["tolerated member", "withdrawn member", "later step", "completed step"])
+def test_limit_that_the_delay_does_not_reach_allows_the_retry(case):
+    shop = Shop()
+    short, failing = shop.call("draft", expires_in=DUE_S / 2), shop.call("mail")
+    flow = {
+        "tolerated member": group([short], failed="skip").then(failing),
+        "withdrawn member": group([short, failing], failed="skip"),
+        "later step": failing.then(short),
+        "completed step": short.then(failing),
+    }[case]
+    with shop.running():
+        shop.broken = {"mail", "draft"} if case == "tolerated member" else {"mail"}
+        handle = flow.submit()
+        if case == "withdrawn member":
+            shop.find("draft").cancel()
+        shop.broker.run_until_done()
+        shop.broken = set()
+        shop.app.workflow(handle.id).retry(delay=DUE_S)
+        shop.broker.run_until_done()
+        assert shop.find("mail").status().state == "completed"
 
 
 def test_queues_expiry_outlasts_the_retry_of_a_step_that_was_still_waiting():
