@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from tq.attempt.programming_errors import MISPLACED, misplaced_call_error
+from tq.attempt.programming_errors import MISPLACED
 from tq.durable.context import CURRENT
-from tq.durable.operations.pauses import pause_at
-from tq.durable.operations.wrong_calls import refuse
+from tq.durable.operations.wrong_calls import pause_until_deploy, refuse
 from tq.errors import InvalidState
 from tq.runtime.discarded_result import find_discarding_frame
 from tq.runtime.frames import caller_frame
 from tq.util.running_task import CURRENT_STEP
-from tq.verdicts import Fatal, Stopped
-lazy from tq.durable.replay.call_sites import current_site
+from tq.verdicts import Fatal
 
 
 class DiscardedWorkflow(InvalidState, Fatal):
@@ -28,11 +26,7 @@ def check_submitted(name: str) -> None:
     if step_log is None:
         raise DiscardedWorkflow(message, detail={MISPLACED: True})
     if step_log.history.is_strict and (is_in_step or not step_log.is_durable):
-        # A try on a timer would repeat the effects that no record covers, so the task waits for a deploy.
-        is_paused = pause_at(step_log, name, misplaced_call_error(message), site=current_site(), is_bug=True)
-        if is_paused and context.channel is not None:
-            context.channel.suspend(context)
-        raise Stopped
+        pause_until_deploy(context, name, message)
     refuse(context, name, message, is_discarded=True)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import partial
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 from tq.attempt.logger import warn
 from tq.attempt.programming_errors import MISPLACED, misplaced_call_error
@@ -56,6 +56,16 @@ def refuse(
         raise error
     else:
         _OLD_MISTAKES.warn((context.type, name, site), "tq: in task %s at %s, %s", context.type, site, message)
+
+
+def pause_until_deploy(context: DurableContext, name: str, message: str) -> NoReturn:
+    """Pause a task at a mistake in code that is not replayed, where each try on a timer would repeat its effects."""
+    is_paused = pause_at(
+        context.ensure_step_log(), name, misplaced_call_error(message), site=current_site(), is_bug=True
+    )
+    if is_paused and context.channel is not None:
+        context.channel.suspend(context)
+    raise Stopped
 
 
 def check_awaited(context: DurableContext, name: str, caller: FrameType, coroutine: Coroutine[Any, Any, Any]) -> bool:
