@@ -195,3 +195,15 @@ def test_as_completed_outlasts_the_loss_of_its_node():
         seen = numbers([next(completed)])
         nodes.kill(nodes.leader)
         assert seen + numbers(completed) == [1, 2, 0]
+
+
+def test_iteration_that_moves_to_another_client_does_not_continue_its_watch(broker):
+    """Request IDs identify watches, and each client counts them from the start."""
+    early, late, never = echo.submit(0), echo.options(delay=5).submit(1), echo.options(delay=3_600).submit(2)
+    early.result()
+    moved, other = as_completed([early, late], timeout=8), as_completed([early, never])
+    with app.use(broker.new_client()):
+        assert next(moved) is early
+    with app.use(broker.new_client()):
+        assert next(other) is early
+        assert next(moved) is late

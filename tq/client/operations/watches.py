@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from tq import limits
+from tq.client.core import ClientCore
 from tq.client.effects import Operation, bind_request
 from tq.client.operations.base import BaseOperations
 from tq.client.shared_wait import PARTS_OUTCOME
@@ -46,6 +47,7 @@ class Watch:
         self.has_more = False
         self.has_started = False
         self.position: int | None = None  # The request after which the broker has parked the watch.
+        self.core: ClientCore | None = None  # The client that sent it. Other clients use the same request IDs.
 
 
 class WatchOperations(BaseOperations):
@@ -68,7 +70,8 @@ class WatchOperations(BaseOperations):
     def _request_finished(self, watch: Watch, wait_ms: int, deadline_ms: int) -> Operation[m.WaitTasksReply]:
         """Continue the broker's watch, or start one by sending all IDs."""
         end_ms = self.clock.monotonic_ms() + wait_ms
-        position, watch.position = watch.position, None  # The broker's watch is lost if no reply arrives.
+        position = watch.position if watch.core is self.core else None
+        watch.position, watch.core = None, self.core  # The broker's watch is lost if no reply arrives.
         unsent = [*watch.ids] if position is None else []
         while True:
             ids, unsent = unsent[: limits.BATCH_TASKS_MAX], unsent[limits.BATCH_TASKS_MAX :]
