@@ -226,7 +226,7 @@ def test_late_grant_of_a_lost_session_is_released() -> None:
     claim = rig.open()
     rig.core.on_session_lost(claim.session)
     rig.core.on_message(m.ClaimReply(claim.rid, 5, [create_grant(1)]))
-    assert reports(rig.step()) == [[1, RELEASE]]
+    assert reports(rig.step()) == [[1, UNSTARTED]]
     assert rig.started == []
 
 
@@ -669,7 +669,7 @@ def test_drain_finishes_handlers_and_closes_the_session() -> None:
     assert rig.step() == []
     rig.core.on_message(m.ClaimReply(claim.rid, 5, [create_grant(2)]))
     out = rig.step()
-    assert reports(out) == [[2, RELEASE]], "what the parked claim still brought"
+    assert reports(out) == [[2, UNSTARTED]], "what the parked claim still brought"
     assert rig.started == [attempt]
     rig.acknowledge(only_message(out, m.TaskResult))
     rig.core.on_finished(attempt, DONE)

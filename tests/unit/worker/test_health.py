@@ -19,7 +19,7 @@ from tests.unit.worker.jobs import create_context
 from tests.unit.worker.rig import CoreRig, create_grant, create_health, only_message
 from tq import App
 from tq.client.sync_client import Client
-from tq.model.enums import COMPLETE, FAIL, RELEASE
+from tq.model.enums import COMPLETE, FAIL, UNSTARTED
 from tq.protocol import messages as m
 from tq.worker.executors.invoke import ainvoke, invoke
 from tq.worker.handlers import Handlers
@@ -44,7 +44,7 @@ def test_late_grant_is_released_while_heartbeats_are_unavailable():
     rig.core.on_heartbeats_unavailable()
     assert rig.reply_with_grants(claim, create_grant(1)) == []
     (report,) = rig.last_output
-    assert [kind for _id, _fence, kind, _body in report.items] == [RELEASE]
+    assert [kind for _id, _fence, kind, _body in report.items] == [UNSTARTED]
 
 
 def test_first_claim_waits_for_a_heartbeat():

@@ -38,6 +38,10 @@ class LeaseHolders:
             self._connections[session] = requester
             requester.on_close[session] = lambda: self._on_connection_closed(session, requester)
 
+    def is_disconnecting(self, session: bytes) -> bool:
+        """Return whether the connection of a session's latest claim is closing, and has yet to run its callbacks."""
+        return session in self._connections and self._connections[session].is_closed
+
     def on_session_ended(self, session: bytes) -> None:
         """Forget the connection of a worker session that has ended, and cancel the callback for when it closes."""
         requester = self._connections.pop(session, None)
@@ -59,7 +63,7 @@ class LeaseHolders:
             if (requester := self._connections.get(session)) is not None:
                 requester.send(m.Recall(session))
 
-    def release(self, session: bytes, held: list[tuple[bytes, int]], outcome: int = RELEASE) -> None:
+    def release(self, session: bytes, held: list[tuple[bytes, int]], outcome: int) -> None:
         """Return tasks that were leased but never started to their queues, without counting an attempt or a crash.
 
         ``held`` lists each task's ID and fencing token. If this node cannot propose the release, because it is not the

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.rig import BrokerRig, cancelled, connect_with_task, lease, task_id
+from tests.unit.broker.rig import BrokerRig, cancelled, connect_with_task, lease, task, task_id
 from tq import limits
 from tq.protocol import messages as m
 
@@ -83,3 +83,48 @@ def test_unreleasable_grant_waits_for_its_lease(rig, monkeypatch):
     (again,) = peer.claim(session, 2)
     assert again[3] > grant[3]
     assert (again[1], again[2]) == (1, 0), "no attempt, no crash"
+
+
+def close_before_the_grant(rig, worker, session):
+    worker.send_claim(session, 1, wait_ms=20_000)
+    rig.settle()
+    worker.socket.is_broken = True
+    rig.peers.remove(worker)
+    rig.connect().submit(task(1, expires_in_ms=500))
+
+
+def close_with_the_claim_in_flight(rig, worker, session):
+    rig.connect().submit(task(1, expires_in_ms=500))
+    worker.send_claim(session, 1)
+    rig.broker.run_batch(lambda: (worker.serve(), worker.connection.close()))
+
+
+def abandon_the_reply(rig, worker, session):
+    rig.connect().submit(task(1, expires_in_ms=500))
+    worker.reply(rid := worker.send_claim(session, 1))
+    worker.call(m.GiveUp, rid, [session, 1])
+
+
+@pytest.mark.parametrize("lose_grant", [close_before_the_grant, close_with_the_claim_in_flight, abandon_the_reply])
+def test_undelivered_task_still_expires(rig, lose_grant):
+    worker, peer = rig.connect(), rig.connect()
+    lose_grant(rig, worker, worker.register())
+    rig.settle()
+    assert peer.get(task_id(1))["fence"], "it was granted"
+    assert peer.state(task_id(1)) == "pending"
+    rig.advance_ms(1_000)
+    assert peer.state(task_id(1)) == "expired"
+
+
+def test_task_that_another_connection_has_delivered_no_longer_expires(rig):
+    """It may be half done, so it must run again."""
+    stuck, worker = rig.connect(room=1_000), rig.connect()
+    session = worker.register()
+    worker.submit(task(1, payload=bytes(10_000), expires_in_ms=500))
+    stuck.is_reading = False
+    stuck.send_claim(session, 1)
+    rig.settle()
+    assert len(worker.claim(session, 1)) == 1
+    stuck.connection.close()
+    rig.advance_ms(1_000)
+    assert worker.state(task_id(1)) == "pending"
