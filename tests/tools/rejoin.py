@@ -201,7 +201,7 @@ def rejoin(cluster: BenchCluster, client: Client, interval_s: float) -> Rejoin:
 
 
 def admit(client: Client, node: Broker) -> bool:
-    """Return whether a wiped node has a log again. The request has no effect until the node has introduced itself."""
+    """Return whether a wiped node has a log again. The request fails until the node has introduced itself."""
     succeeds(lambda: client.add_node(node.name))
     return any(node.data.glob("raft/*.seg"))
 

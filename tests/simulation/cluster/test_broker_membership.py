@@ -477,6 +477,9 @@ def test_member_with_empty_disk_is_added_under_old_name() -> None:
     cluster.kill(lost)
     host.disk = SimDisk()
     host.store = MemoryStore(host.disk.step)
+    cluster.run(100)
+    with pytest.raises(Backpressure):  # Success would leave the node waiting forever.
+        ScriptClient(cluster, leader).call(m.ChangeCluster, "add", {"node": lost})
     cluster.start(lost)
     cluster.run(2_000)
     assert ScriptClient(cluster, leader).call(m.ChangeCluster, "plan", {"add": [lost]}).answer["replaced"] == [lost]

@@ -9,7 +9,7 @@ import pytest
 from tests.simulation.cluster.membership_changes import READY_MS, add, change, newcomers, shown
 from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal, elect_among, leader_and_followers
 from tq.config import PeerEntry
-from tq.errors import InvalidRequest
+from tq.errors import Backpressure, InvalidRequest
 from tq.protocol import messages as m
 from tq.raft.log import checksummed_file
 from tq.raft.membership import bootstrap
@@ -54,7 +54,8 @@ def test_an_empty_directory_is_forgotten_when_its_broker_stops(cluster: SimClust
     cluster.run(EXPIRY_MS)
     assert refused_kinds(cluster, name) == {None}
     assert plan(cluster, add=[name])["replaced"] == []
-    change(cluster, "add", name)
+    with pytest.raises(Backpressure):
+        ScriptClient(cluster, leader).call(m.ChangeCluster, "add", {"node": name})
     host.disk, host.store = good
     cluster.start(name)
     assert_replicas_equal(cluster)

@@ -129,6 +129,8 @@ class MembershipManager:
         elif record.state is MemberState.LEAVING:
             _, index = self._node.cancel_removal(name)
             self._log.warning("node removal cancelled", peer=name, index=index)
+        elif not self._node_replacement.is_pending(name, record.incarnation):
+            self._check_connected(name)
         incarnation = request.incarnation if record is None else record.incarnation
         self._node_replacement.wait_for_admission(name, incarnation, done, index)
 
@@ -184,6 +186,15 @@ class MembershipManager:
         if rejection.is_duplicate and name in self._reachable:
             raise InvalidRequest(f"cannot add {name}: {rejection.text}")
         return rejection.ident.incarnation
+
+    def _check_connected(self, name: str) -> None:
+        """Raise Backpressure if a member is not connected, because it may return with an empty data directory."""
+        if name != self._node_id and name not in self._reachable and self.join_requests.find(name) is None:
+            raise Backpressure(
+                f"cannot add {name} yet: it is already a member, but is not connected to the leader. Nothing was "
+                "changed. Start its broker and try again. If it is running, its log shows why it cannot connect",
+                retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
+            )
 
     def _check_no_change_pending(self) -> None:
         """Raise Backpressure while an earlier change is not in the log yet, because it may concern the same node."""
