@@ -12,7 +12,7 @@ from typing import Final
 import attrs
 
 from tq.contrib.outbox.database import Backlog, Database, count_rejected, measure_backlog, use_database
-from tq.contrib.outbox.destinations import split_type
+from tq.contrib.outbox.destinations import RECHECK_MS, split_type
 from tq.contrib.outbox.redact_urls import quote_safely
 from tq.contrib.outbox.relay import Relay, log
 from tq.contrib.outbox.relay_lease import LEASE_MS
@@ -28,6 +28,8 @@ CHANGED_MAX: Final = 1_000
 SIGNAL_POLL_S: Final = 1.0
 ALL: Final = 0
 """Selects all rejected rows. Row numbers start at 1."""
+RECENT_MS: Final = RECHECK_MS + LEASE_MS
+"""A relay that skips a row takes the lease only when it checks that row again, which it does within this time."""
 
 
 @attrs.frozen
@@ -48,6 +50,8 @@ class OutboxStatus:
         waiting: the number of rows that wait to be sent. The oldest has waited for ``oldest`` seconds.
         refused: the number of rejected rows. ``rows`` lists the first of them.
         relay: the relay that is sending, if any.
+        recent_relay: the relay that is sending, or that has just tried to send and has not been shut down.
+        brokers: the broker addresses for which the oldest waiting row was submitted, if it records them.
     """
 
     waiting: int
@@ -55,6 +59,8 @@ class OutboxStatus:
     refused: int
     rows: list[RejectedRow]
     relay: str | None
+    recent_relay: str | None
+    brokers: str | None
 
     @property
     def backlog(self) -> Backlog:
@@ -65,14 +71,27 @@ class OutboxStatus:
         relay_note = f". Active relay: {self.relay}" if self.relay else ""
         lines = [f"{self.backlog}, {self.refused:,} rejected{relay_note}"]
         lines += [f"row {row.row}: {row.type} {row.task}: {row.error}" for row in self.rows]
-        if self.relay is None and self.oldest * 1000 > LEASE_MS:
-            lines.append(
-                "No relay is sending the waiting tasks. To start one, run this command without `--status`. If one is "
-                "running, check its log."
-            )
+        if self.oldest * 1000 > LEASE_MS:
+            if self.recent_relay is None:
+                lines.append(
+                    "No relay is sending the waiting tasks. To start one, run this command without `--status`. If one "
+                    "is running, check its log."
+                )
+            elif self.relay is None:
+                lines.append(f"Relay {self.recent_relay} is not sending the waiting tasks. Its log shows why.")
+            if self.brokers:
+                lines.append(f"The oldest row {describe_brokers(self.brokers)}.")
         if self.rows:
             lines.append("Use `--retry ROW` to send a rejected row again, or `--drop ROW` to delete it.")
         return "\n".join(lines)
+
+
+def describe_brokers(brokers: str) -> str:
+    """Return the end of a sentence about a waiting row that was submitted for these addresses."""
+    return (
+        f"was submitted for the brokers {brokers}, and only a relay for that cluster sends it. If those are the wrong "
+        "brokers, correct them in the submitting program"
+    )
 
 
 def parse_row_option(option: str, text: str | None) -> int | None:
@@ -112,7 +131,8 @@ def read_status(database: Database) -> OutboxStatus:
             "SELECT seq, task, type, queue, created_ms, error FROM tq_outbox WHERE error IS NOT NULL "
             f"ORDER BY seq LIMIT {SHOWN_MAX}"
         )
-        lease_holders = database.run("SELECT holder FROM tq_outbox_relay WHERE until_ms > ?", RealClock().wall_ms())
+        oldest_rows = database.run("SELECT type FROM tq_outbox WHERE error IS NULL ORDER BY seq LIMIT 1")
+        active_relay, recent_relay = find_relay(database), find_relay(database, RECENT_MS)
     rejected_rows = [
         RejectedRow(
             seq,
@@ -124,8 +144,20 @@ def read_status(database: Database) -> OutboxStatus:
         )
         for seq, task, task_type, queue, created_ms, error in rows
     ]
-    active_relay = next((escape_unprintable(name) for (name,) in lease_holders), None)
-    return OutboxStatus(backlog.count, backlog.oldest_s, rejected_count, rejected_rows, active_relay)
+    brokers = next((read_brokers(type_column) for (type_column,) in oldest_rows), None)
+    return OutboxStatus(
+        backlog.count, backlog.oldest_s, rejected_count, rejected_rows, active_relay, recent_relay, brokers
+    )
+
+
+def find_relay(database: Database, within_ms: int = 0) -> str | None:
+    """Return the relay that holds the lease, or has held it that recently. The caller opens the transaction."""
+    holders = database.run("SELECT holder FROM tq_outbox_relay WHERE until_ms > ?", RealClock().wall_ms() - within_ms)
+    return next((escape_unprintable(name) for (name,) in holders), None)
+
+
+def read_brokers(type_column: object) -> str | None:
+    return escape_unprintable(split_type(str(type_column))[1]) or None
 
 
 def _to_seconds(created_ms: object) -> float:

@@ -6,7 +6,7 @@ import threading
 from typing import Final, NamedTuple
 
 from tq.client.operations.outbox import check_data, unpack
-from tq.contrib.outbox.admin import OutboxStatus, read_status
+from tq.contrib.outbox.admin import RECENT_MS, OutboxStatus, describe_brokers, find_relay, read_brokers, read_status
 from tq.contrib.outbox.database import Database, use_database
 from tq.contrib.outbox.destinations import split_type
 from tq.contrib.outbox.relay_lease import HANDOVER_AFTER_MS, LEASE_MS
@@ -75,11 +75,13 @@ def _describe_backlog(status: OutboxStatus, *, is_moving: bool) -> Finding:
     summary = f"Outbox: {status.backlog}"
     if is_moving:
         return Finding(summary, is_problem=False)
-    if status.relay is None:
-        return Finding(f"{summary}, and no relay is sending them. To send them, {START_RELAY}", is_problem=True)
-    text = f"{summary}, but relay {status.relay} is not sending the oldest row. Check its log"
-    # If that relay has just died, another one takes over when its lease expires.
-    return Finding(text, is_problem=status.oldest > TAKEOVER_S)
+    brokers = f". The oldest row {describe_brokers(status.brokers)}" if status.brokers else ""
+    if status.recent_relay is None:
+        text = f"{summary}, and no relay is sending them. To send them, {START_RELAY}{brokers}"
+        return Finding(text, is_problem=True)
+    text = f"{summary}, but relay {status.recent_relay} is not sending the oldest row. Check its log{brokers}"
+    # If the active relay has just died, another one takes over when its lease expires.
+    return Finding(text, is_problem=status.relay is None or status.oldest > TAKEOVER_S)
 
 
 def find_task(database: Database, digits: str) -> OutboxTask | None:
@@ -94,7 +96,8 @@ def find_task(database: Database, digits: str) -> OutboxTask | None:
             search = "POSITION(? IN data)" if database.is_postgresql else "INSTR(data, ?)"
             query = f"SELECT data, {columns} FROM tq_outbox WHERE {search} > 0 ORDER BY seq LIMIT {BATCHES_CHECKED_MAX}"
             rows = [values for data, *values in database.run(query, id) if _creates(data, id)]
-    return _describe_task(*rows[0]) if rows else None
+        relay = find_relay(database, RECENT_MS)
+    return _describe_task(relay, *rows[0]) if rows else None
 
 
 def _creates(data: object, id: bytes) -> bool:
@@ -109,7 +112,9 @@ def _creates(data: object, id: bytes) -> bool:
         return False
 
 
-def _describe_task(seq: int, type_column: object, queue: object, created_ms: object, error: object) -> OutboxTask:
+def _describe_task(
+    relay: str | None, seq: int, type_column: object, queue: object, created_ms: object, error: object
+) -> OutboxTask:
     if error is not None:
         why = f"rejected: the relay could not submit row {seq} of the outbox: {escape_unprintable(error)}"
         retry = command("tq outbox DATABASE --retry {}", seq)
@@ -117,6 +122,8 @@ def _describe_task(seq: int, type_column: object, queue: object, created_ms: obj
     else:
         age_s = max(0, RealClock().wall_ms() - created_ms) // 1000 if isinstance(created_ms, int) else 0
         why = f"in the outbox: it was submitted {format_duration(age_s)} ago as row {seq}, and no relay has sent it yet"
-        advice = f"if it stays there, {START_RELAY}"
+        advice = f"if it stays there, {START_RELAY if relay is None else f'check the log of relay {relay}'}"
+        if brokers := read_brokers(type_column):
+            advice += f". The task {describe_brokers(brokers)}"
     task_type = escape_unprintable(split_type(str(type_column))[0])
     return OutboxTask(seq, task_type, escape_unprintable(queue), error is not None, why, advice)

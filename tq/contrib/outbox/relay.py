@@ -25,7 +25,8 @@ import os
 import socket
 import threading
 import traceback
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import cache
 from itertools import takewhile
 from types import TracebackType
 from typing import Any, Final, Self
@@ -33,7 +34,14 @@ from typing import Any, Final, Self
 import attrs
 
 from tq.client.models import Submitted
-from tq.client.operations.outbox import is_atomic_batch, is_independent, memory_window_ms, send, send_independent
+from tq.client.operations.outbox import (
+    is_atomic_batch,
+    is_independent,
+    memory_window_ms,
+    read_row,
+    send,
+    send_independent,
+)
 from tq.client.operations.submits import find_rejection_cause
 from tq.client.sync_client import Client, client_method
 from tq.client.unknown_outcome import is_outcome_unknown
@@ -557,9 +565,10 @@ class Relay:
         rows. To stay well within the lease, sending stops after half of its duration.
         """
         until_ms = self._clock.wall_ms() + LEASE_MS // 2
+        limited_queues = cache(self._fetch_limited_queues)
         while rows and self._clock.wall_ms() < until_ms:
             parent = read_parent(rows[0].type)
-            if len(independent := self._take_independent(rows)) > 1:
+            if len(independent := self._take_independent(rows, limited_queues)) > 1:
                 rows = rows[len(independent) :]
                 self._send_together(independent, until_ms)
                 continue
@@ -568,15 +577,30 @@ class Relay:
             request_rows, rows = rows[:count], rows[count:]
             self._send_request([row for row in request_rows if row.queue not in self._skipped_queues])
 
-    def _take_independent(self, rows: list[Row]) -> list[Row]:
-        """Return the leading rows that may be in flight together. A queue that was full gets one row at a time."""
+    def _take_independent(self, rows: list[Row], limited_queues: Callable[[], set[str] | None]) -> list[Row]:
+        """Return the leading rows that may be in flight together.
+
+        A queue that can be full gets one row at a time, because a later row could take the capacity that an earlier one
+        is waiting for.
+        """
         parent = read_parent(rows[0].type)
 
         def may_overlap(row: Row) -> bool:
             is_open = row.queue not in self._queue_backoff_ms and row.queue not in self._skipped_queues
-            return is_open and read_parent(row.type) == parent and is_independent(row.data)
+            if not (is_open and read_parent(row.type) == parent and is_independent(row.data)):
+                return False
+            limited = limited_queues()
+            return limited is not None and not (limited and any(one.queue in limited for one in read_row(row.data)[0]))
 
-        return [*takewhile(may_overlap, rows[:WORKFLOWS_IN_FLIGHT_MAX])]
+        return [*takewhile(may_overlap, rows[:WORKFLOWS_IN_FLIGHT_MAX])] if len(rows) > 1 else []
+
+    def _fetch_limited_queues(self) -> set[str] | None:
+        """Return the queues that have a ``max_length``, or None if the API key may not read their settings."""
+        try:
+            queues = self._client.queues(timeout=SEND_TIMEOUT_S)
+        except PermissionDenied:
+            return None
+        return {queue.name for queue in queues if queue.settings.max_length is not None}
 
     def _send_together(self, rows: list[Row], until_ms: int) -> None:
         """Send independent rows. Each that is not accepted is sent again by itself, which classifies its error."""

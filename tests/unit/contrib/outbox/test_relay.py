@@ -15,8 +15,9 @@ import pytest
 from tests.integration.cluster.processes import tq_within
 from tests.support.outbox import begin_outbox
 from tests.unit.contrib.outbox.fixtures import app, arguments, broker, connection, double, rows, url
-from tq import ClientMiddleware
-from tq.contrib.outbox import Relay, admin, create_tables, relay
+from tq import ClientMiddleware, group
+from tq.client.cluster_identity import Match
+from tq.contrib.outbox import Relay, admin, create_tables, destinations, diagnosis, relay
 from tq.contrib.outbox.tables import open_database, redact_url
 from tq.errors import ConfigError
 from tq.model.cbor import dumps
@@ -317,3 +318,39 @@ def test_full_queue_keeps_only_its_own_workflows_in_the_outbox(url, connection, 
     broker.client.set_queue("small", max_length=10)
     assert Relay(url, app).send() == 2
     assert broker.client.states([handle.steps[0].id for handle in handles]) == ["pending"] * 8
+
+
+def test_later_workflow_does_not_take_the_capacity_that_an_earlier_one_needs(url, connection, broker):
+    broker.client.set_queue("default", max_length=4)
+    double.submit(0), double.submit(0)
+    with connection, begin_outbox(connection):
+        group([double.task(n) for n in range(3)]).submit()
+        double.task(9).then(double).submit()
+    assert Relay(url, app).send() == 0
+    broker.client.set_queue("default", max_length=10)
+    assert Relay(url, app).send() == 2
+
+
+@pytest.mark.parametrize("relay_state", ["skipping", "stopped", "killed long ago"])
+def test_reports_name_the_brokers_of_a_row_and_a_relay_that_skips_it(url, connection, broker, monkeypatch, relay_state):
+    monkeypatch.setattr(diagnosis, "WATCH_S", 0)
+    monkeypatch.setattr(destinations, "compare", lambda *_: Match.OTHER)
+    with connection, begin_outbox(connection):
+        id = double.submit(1).id
+    with connection:
+        connection.execute("UPDATE tq_outbox SET created_ms = 1, type = ?", [destinations.join_type("t", ["typo:1"])])
+    sender = Relay(url, app)
+    while sender._send_batch() is not None:
+        pass
+    if relay_state == "stopped":
+        sender._shut_down()
+    with connection:  # Time passes.
+        elapsed_ms = 3_600_000 if relay_state == "killed long ago" else 2_000
+        connection.execute("UPDATE tq_outbox_relay SET until_ms = until_ms - ?", [elapsed_ms])
+    database = open_database(url)
+    (finding,) = diagnosis.check_outbox(database)
+    assert finding.is_problem
+    for text in admin.read_status(database).format(), finding.text, diagnosis.find_task(database, id[:8]).advice:
+        assert "typo:1" in text
+        assert (sender._name in text, "start" in text) == (relay_state == "skipping", relay_state != "skipping")
+    sender._shut_down()
