@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
-from itertools import product
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
 from tq.cli.console import print_message
@@ -11,17 +12,18 @@ from tq.errors import NotFound, Unsupported
 from tq.model.declared_options import DEFAULT_QUEUE
 from tq.model.enums import join_names
 from tq.util.shell_quote import command
+lazy from tq.client.models import TaskInfo
 
 if TYPE_CHECKING:
-    from tq.client.models import TaskInfo, WorkerInfo
+    from tq.client.models import WorkerInfo
     from tq.client.sync_client import Client
     from tq.model.exported_history import ExportedHistory
     from tq.worker.dry_run import ReplayReport
     from tq.worker.handlers import LoadedApp
 
 LISTED_TASKS_MAX: Final = 1_000
-"""How many tasks are checked in each state, for each dropped type and for each queue."""
-_UNFINISHED_STATES: Final = ("scheduled", "waiting", "pending", "running")
+"""How many failing tasks are listed for each dropped type and for each queue."""
+PROGRESS_TASKS: Final = 50_000
 _DROPPED: Final = "the app no longer defines this task type"
 _MAYBE_RENAMED: Final = (
     "the app does not define this task type, and no worker runs any of the app's types, so they may all have been "
@@ -35,7 +37,7 @@ class FallbackCheck:
     Attributes:
         fallbacks: The app's connected fallback workers.
         dropped_types: The task types that only other releases of the app define.
-        truncated: The queues and states that had too many tasks to check them all.
+        truncated: The queues that had too many failing tasks to list them all.
     """
 
     def __init__(self, client: Client, loaded: LoadedApp) -> None:
@@ -67,40 +69,52 @@ class FallbackCheck:
             declarations = client._declarations(sorted(types), sorted(queues))
         self._former_queues = set(declarations.former_queues or ())
         self.dropped_types = sorted({*declarations.former_types, *_types_of(self.fallbacks)} - types)
-        self.truncated: list[tuple[str, str]] = []
+        self.truncated: list[str] = []
+        self._signals: dict[str, list[Any]] = {}  # The app's declarations, by name.
+        for signal in () if loaded.app is None else loaded.app._signals.copy():
+            self._signals.setdefault(signal.name, []).append(signal)
+        self._durable_types = {handler.type for handler in loaded.handlers if handler.is_durable}
 
     def add_failures(
         self, reports: list[ReplayReport], uncompensated: Iterable[ExportedHistory], queue: str | None, type: str | None
     ) -> list[ReplayReport]:
         """Return the reports with a failure for each task that this code would leave without a worker, or reject."""
-        from tq.worker.dry_run import ReplayReport, ReplayStatus
-
-        replayed = {report.id for report in reports}
-        tasks: dict[str, Any] = {history.id: history for history in uncompensated}
-        for name, state in product([name for name in self.dropped_types if type in (None, name)], _UNFINISHED_STATES):
-            listed = self._client.list_all(state=state, queue=queue, type=name, limit=LISTED_TASKS_MAX)
-            tasks |= {task.id: task for task in listed}
-        for name, state in product(
-            [queue] if queue else sorted(self._queues | self._former_queues), _UNFINISHED_STATES
-        ):
-            tasks |= self._list_oldest(name, state, type, replayed)
-        failures = {
-            id: ReplayReport(id, task.type, ReplayStatus.FAILS, problem)
-            for id, task in tasks.items()
-            if (problem := self._find_problem(task, has_steps=id in replayed))
-        }
+        replayed = {report.id: report for report in reports}
+        dropped: list[Iterable[TaskInfo | ExportedHistory]] = [uncompensated]
+        for name in [name for name in self.dropped_types if type in (None, name)]:
+            dropped.append(self._client.list_all(state="live", queue=queue, type=name, limit=LISTED_TASKS_MAX))
+        failures = {report.id: report for report in self._find_failures(chain(*dropped), replayed)}
+        for name in [queue] if queue else sorted(self._queues | self._former_queues):
+            found = self._find_failures(self._list_unfinished(name, type), replayed)
+            failures |= {report.id: report for report in islice(found, LISTED_TASKS_MAX)}
+            if next(found, None) is not None:
+                self.truncated.append(name)
         return [*[report for report in reports if report.id not in failures], *failures.values()]
 
-    def _list_oldest(self, queue: str, state: str, type: str | None, replayed: Container[str]) -> dict[str, TaskInfo]:
-        """Return a queue's tasks by ID, up to the limit. Those with steps do not count, since all were replayed."""
-        tasks, count = {}, 0
-        for task in self._client.list_all(state=state, queue=queue, type=type, oldest_first=True):
-            count += task.id not in replayed
-            if count > LISTED_TASKS_MAX:
-                self.truncated.append((queue, state))
-                break
-            tasks[task.id] = task
-        return tasks
+    def _list_unfinished(self, queue: str, type: str | None) -> Iterator[TaskInfo]:
+        """Yield all of a queue's unfinished tasks. The newest come first, so new submissions cannot prolong this."""
+        count, cursor = 0, None
+        while True:
+            tasks, cursor = self._client._list_unfinished(queue, type, cursor)
+            yield from tasks
+            if cursor is None:
+                return
+            if (count := count + len(tasks)) % PROGRESS_TASKS < len(tasks):
+                print_message(f"checked {count:,} tasks in the queue {queue}")
+
+    def _find_failures(
+        self, tasks: Iterable[TaskInfo | ExportedHistory], replayed: Mapping[str, ReplayReport]
+    ) -> Iterator[ReplayReport]:
+        from tq.worker.dry_run import ReplayReport, ReplayStatus
+
+        for task in tasks:
+            has_steps = task.id in replayed
+            has_finding = has_steps and replayed[task.id].status not in (ReplayStatus.OK, ReplayStatus.UNCHECKED)
+            with suppress(NotFound):  # The task has been purged meanwhile.
+                if problem := self._find_problem(task, has_steps=has_steps):
+                    yield ReplayReport(task.id, task.type, ReplayStatus.FAILS, problem)
+                elif not has_finding and (problem := self._check_signals(task, has_steps=has_steps)):
+                    yield ReplayReport(task.id, task.type, ReplayStatus.PAUSES, problem)
 
     def _find_problem(self, task: TaskInfo | ExportedHistory, *, has_steps: bool) -> str | None:
         has_other_pool = any(task.type in one.types and task.queue in one.queues for one in self._other_pools)
@@ -115,29 +129,36 @@ class FallbackCheck:
             return (
                 f"the app no longer declares the task's queue `{task.queue}`. Keep a worker for it, as with `{start}`"
             )
-        return None if has_steps else self._check_arguments(task.id, task.type)
+        return self._check_arguments(task) if isinstance(task, TaskInfo) and not has_steps else None
 
-    def _check_arguments(self, id: str, type: str) -> str | None:
+    def _check_arguments(self, info: TaskInfo) -> str | None:
         """Return why a worker would reject the arguments of a task without steps, or None."""
-        from tq.model.exported_history import ExportedHistory
+        from tq.model.exported_history import NO_INPUTS, ExportedHistory
         from tq.worker.dry_run import check_arguments
 
-        task = None if self._app is None else self._app.tasks.get(type)
+        task = None if self._app is None else self._app.tasks.get(info.type)
         if task is None:  # A low-level handler accepts any payload, and tq creates that of a hook.
             return None
-        try:
-            history = ExportedHistory.from_json(self._client.export_history(id))
-        except NotFound:  # It has finished meanwhile.
+        if info.payload is not None and not info.depends_on:
+            return check_arguments(task, info.payload, info.content_type or "", NO_INPUTS)
+        history = ExportedHistory.from_json(self._client.export_history(info.id))
+        return check_arguments(task, history.payload, history.content_type, history.inputs)
+
+    def _check_signals(self, task: TaskInfo | ExportedHistory, *, has_steps: bool) -> str | None:
+        """Return why one of a task's unread signals would pause it, or None."""
+        may_receive = task.type in self._durable_types or (has_steps and task.type in self._types)
+        if not self._signals or not may_receive or not isinstance(task, TaskInfo) or task.reason == "cleanup":
             return None
-        return check_arguments(task, history)
+        for name, unread in self._client._read_mailbox(task.id, sorted(self._signals)):
+            problems: list[str | None] = [signal._check_unread(unread) for signal in self._signals[name]]
+            if all(problems):  # Several tasks can use one name with different types.
+                return problems[0]
+        return None
 
     def print_advice(self, module: str, *, has_failed: bool, is_complete: bool) -> None:
         """Print whether to start, keep or stop a fallback worker. ``is_complete`` means that every replay succeeded."""
-        for queue, state in self.truncated:
-            print_message(
-                f"checked only the oldest {LISTED_TASKS_MAX:,} {state} tasks without steps in the queue {queue}. "
-                "Use `--type` to check others"
-            )
+        for queue in self.truncated:
+            print_message(f"more tasks in the queue {queue} fail, in addition to those listed")
         names = [worker.name for worker in self.fallbacks]
         if not names:
             if has_failed:
@@ -147,7 +168,7 @@ class FallbackCheck:
         subject = f"the fallback worker{'s' if len(names) > 1 else ''} {join_names(names)}"
         if has_failed:
             print_message(f"keep {subject} until this check passes. Each release that began these tasks needs one")
-        elif is_complete and not self.truncated:
+        elif is_complete:
             print_message(f"you can stop {subject}")
 
 

@@ -211,12 +211,12 @@ def replay_history(
     return attrs.evolve(report, status=status, message=". Also, ".join(messages))
 
 
-def check_arguments(task: Any, history: ExportedHistory) -> str | None:
-    """Return why a worker with the app's ``task`` would reject a history's arguments, or None."""
-    if history.inputs is None:  # It is unknown which parameters the payload may omit.
+def check_arguments(task: Any, payload: bytes, content_type: str, inputs: list[Any] | None) -> str | None:
+    """Return why a worker with the app's ``task`` would reject a payload, or None. See ``ExportedHistory.inputs``."""
+    if inputs is None:  # It is unknown which parameters the payload may omit.
         return None
     try:
-        task.definition.check_payload(history.payload, history.content_type, history.inputs[0])
+        task.definition.check_payload(payload, content_type, inputs[0])
     except Exception as error:  # noqa: BLE001 - a custom codec can raise anything
         return f"the task does not accept its stored arguments ({error})"
     return None

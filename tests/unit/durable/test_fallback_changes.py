@@ -13,6 +13,7 @@ import pytest
 
 from tests.unit.cli.fake import run
 from tq import App, Fatal, Finished, group, sleep, step
+from tq.model.task_spec import JSON
 from tq.testing import memory_broker
 
 pytestmark = pytest.mark.roles(app="operator", reason="runs `tq replay`")
@@ -269,5 +270,64 @@ def test_replay_accepts_matching_tasks_without_running_them(cluster: Cluster, mo
     index.options(delay=600).submit(release.order)
     assert cluster.replay(release) == (0, True)
     monkeypatch.setattr("tq.cli.fallback_check.LISTED_TASKS_MAX", 1)
-    assert cluster.replay(release) == (0, False)
+    assert cluster.replay(release) == (0, True)
     assert not cluster.effects
+
+
+@pytest.mark.parametrize("padding", [0, 5_000], ids=["short payload", "long payload"])
+@pytest.mark.parametrize("position", [0, 3, 6])
+def test_replay_finds_rejected_arguments_anywhere_in_a_backlog(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, position: int, padding: int
+) -> None:
+    monkeypatch.setattr("tq.cli.fallback_check.LISTED_TASKS_MAX", 2)
+    monkeypatch.setattr("tq.client.operations.steps.PAGE_TASKS", 2)
+    old, new = Release("old", cluster.effects), Release("new", cluster.effects, PricedOrder)
+    old_mail, new_mail = old.task("mail").options(delay=600), new.task("mail").options(delay=600)
+    cluster.deploy(old, new)
+    for number in range(7):
+        if number == position:
+            rejected = old_mail.submit(old.order)
+        new_mail.submit(PricedOrder(1, "EUR".ljust(padding)))
+    assert cluster.replay(new) == (1, False)
+    rejected.cancel()
+    assert cluster.replay(new) == (0, True)
+
+
+def await_signals(release: Release, model: type, **options: Any) -> tuple[Any, Any]:
+    """Declare a signal, and a task that receives it twice after an hour."""
+    signal = release.app.signal("order", model, **options)
+
+    @release.app.durable_task(name="collect")
+    def collect() -> None:
+        sleep(3600)
+        signal.receive(), signal.receive()
+        release.record("collect")
+
+    return signal, collect
+
+
+@pytest.mark.parametrize("delay", [0, 600], ids=["suspended", "not started"])
+def test_replay_fails_until_a_signal_with_an_old_model_is_received(cluster: Cluster, delay: int) -> None:
+    old, new = Release("old", cluster.effects), Release("new", cluster.effects)
+    (_signal, collect), _declared = await_signals(old, dict), await_signals(new, PricedOrder)
+    cluster.deploy(old, new)
+    handle = collect.options(delay=delay).submit()
+    cluster.broker.advance(60)
+    cluster.broker.client.signal(handle.id, "order", b'{"number": 1, "currency": "EUR"}', content_type=JSON)
+    assert cluster.replay(new) == (0, True)
+    cluster.broker.client.signal(handle.id, "order", b'{"number": 1}', content_type=JSON)
+    assert cluster.replay(new) == (1, False)
+    cluster.broker.advance(7200)
+    assert (cluster.effects, cluster.replay(new)) == (["collect old"], (0, True))
+
+
+@pytest.mark.parametrize("case", ["skipped", "name shared with another type", "undeclared name"])
+def test_replay_accepts_a_signal_that_pauses_no_task(cluster: Cluster, case: str) -> None:
+    release = Release("old", cluster.effects)
+    _signal, collect = await_signals(release, PricedOrder, invalid="skip" if case == "skipped" else "pause")
+    _other = release.app.signal("order" if case == "name shared with another type" else "other", Order)
+    cluster.deploy(release, release)
+    name = "unknown" if case == "undeclared name" else "order"
+    cluster.broker.client.signal(collect.submit().id, name, b'{"number": 1}', content_type=JSON)
+    cluster.broker.advance(60)
+    assert cluster.replay(release) == (0, True)

@@ -88,6 +88,19 @@ def contend(signal: SignalInterface, context: DurableContext) -> Contender:
     return Contender(source.key, source, source.receive, source)
 
 
+def with_default_value(unread: UnreadSignal) -> UnreadSignal:
+    """Give a signal that an HTTP request without a body has sent the value JSON null."""
+    return unread if unread.data or unread.content_type else unread._replace(content_type=JSON, data=b"null")
+
+
+def decode_signal(signal: SignalInterface, unread: UnreadSignal) -> Any:
+    """Deserialize a signal's value. Raises an exception if the value does not have the signal's declared type."""
+    value = guarded(signal.app.codec).decode(unread.data, unread.content_type, signal.hint)
+    # The default codec does not check bytes and None against the declared type.
+    signal.check_raw(value)
+    return value
+
+
 def _wait(
     operation: DurableOperation, source: SignalSource, timeout_ms: int | None, *, is_recorded: bool
 ) -> Effects[_Arrival]:
@@ -256,17 +269,10 @@ class SignalSource:
             )
         except Unsupported as error:
             raise cluster_too_old() from error
-        # The signal was sent by an HTTP request without a body. Treat its value as JSON null.
-        if unread is not None and not unread.data and not unread.content_type:
-            return unread._replace(content_type=JSON, data=b"null")
-        return unread
+        return None if unread is None else with_default_value(unread)
 
     def _decode(self, unread: UnreadSignal) -> Any:
-        """Deserialize a signal's value. Raises an exception if the value does not have the signal's declared type."""
-        value = guarded(self.app.codec).decode(unread.data, unread.content_type, self._signal.hint)
-        # The default codec does not check bytes and None against the declared type.
-        self._signal.check_raw(value)
-        return value
+        return decode_signal(self._signal, unread)
 
     def _discard(self, key: bytes, unread: UnreadSignal, error: Exception) -> None:
         """Remove the reserved signal from the mailbox, keep its value in the step history, and log a warning."""
