@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 FAILING_COUNT_MIN: Final = 10
 FAILING_SHARE_MIN: Final = 0.1
 """A group is urgent if it has ``FAILING_COUNT_MIN`` recent failures and this share of its queue's attempts fail."""
+OUTAGE_COUNT_MIN: Final = 100
+OUTAGE_SHARE_MIN: Final = 0.9
+"""Tolerated failures are an outage if this many tasks are retrying and this share of their queue's attempts fail."""
 RECENT_INTERVALS: Final = 3
 """The number of five-minute intervals that count as recent."""
 
@@ -24,13 +27,14 @@ RECENT_INTERVALS: Final = 3
 def check_failure_group(group: FailureGroup, history: History | None) -> Finding | None:
     """Return the finding for a group of tasks that failed with the same error, or None if it needs no attention.
 
-    Failures that the application has handled are not urgent, and do not raise the problem's rank. Rollbacks are no
+    Failures that the application has handled or tolerates are not urgent, except in an outage. Rollbacks are no
     problem at all, unless their task type never completes. Only a busy queue has rates in ``history``.
     """
     _submitted, completed, failed = ({} if history is None else history.lately).get(group.queue) or (0.0, 0.0, 0.0)
     share = failed / (completed + failed) if failed else None
     recent_count = sum(group.lately[-RECENT_INTERVALS:]) - sum(group.lately_handled[-RECENT_INTERVALS:])
     is_failing = recent_count >= FAILING_COUNT_MIN and (share or 1.0) >= FAILING_SHARE_MIN  # Unknown counts as large.
+    is_failing |= group.retrying >= OUTAGE_COUNT_MIN and (share or 0.0) >= OUTAGE_SHARE_MIN
     fields: dict[str, Any] = {
         "about": group.queue,
         "since": group.first_at,

@@ -9,7 +9,7 @@ import pytest
 from tq import App, Fatal, Retry, TaskFailed, group, sleep, step
 from tq.cli.commands.cluster import fetch_problems
 from tq.cli.commands.doctor import PROBLEM_STATE, _check_cluster
-from tq.diagnosis.failures import FAILING_COUNT_MIN
+from tq.diagnosis.failures import FAILING_COUNT_MIN, OUTAGE_COUNT_MIN
 from tq.testing import memory_broker
 
 HANDLED = [
@@ -69,6 +69,32 @@ def test_failing_steps_are_a_problem_while_their_tasks_sleep(broker, count, seco
     assert (found, fails_doctor(broker)) == ([("failing_steps", urgency, count) for urgency in urgencies], False)
     is_down = False
     broker.advance(600)
+    assert list_problems(broker) == []
+
+
+@pytest.mark.parametrize(
+    ("failing", "healthy", "is_urgent"),
+    [(OUTAGE_COUNT_MIN, 0, True), (OUTAGE_COUNT_MIN, OUTAGE_COUNT_MIN, False), (FAILING_COUNT_MIN, 0, False)],
+)
+def test_an_outage_is_urgent_even_if_the_group_tolerates_failures(broker, failing, healthy, is_urgent):
+    app, is_down = App(), True
+
+    @app.task(name="charge")
+    def charge(account: int) -> None:
+        if is_down and account < failing:
+            raise ConnectionError
+
+    @app.task(name="bill")
+    def bill():
+        return group((charge.task(account) for account in range(failing + healthy)), failed="skip")
+
+    broker.run(app)
+    bill.submit()
+    broker.advance(30)
+    assert [problem.code for problem in list_problems(broker)] == ["failing"] * is_urgent
+    assert fails_doctor(broker) == is_urgent
+    is_down = False
+    broker.advance(120)
     assert list_problems(broker) == []
 
 
