@@ -15,7 +15,7 @@ from django.tasks import TaskResultStatus, signals, task, task_backends
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 
 from tests.unit.contrib.django_site import TASKS
-from tq import App, InvalidRequest, Retry
+from tq import App, InvalidRequest, Retry, group
 from tq.contrib.django import TqBackend, options
 from tq.testing import MemoryBroker, memory_broker
 
@@ -25,6 +25,11 @@ task: Any = task
 @task()
 def add(a: int, b: int = 1) -> int:
     return a + b
+
+
+@task()
+def fan_out() -> Any:
+    return group([App().task(name="member")(lambda: None).task()])
 
 
 @task(takes_context=True)
@@ -164,6 +169,12 @@ def test_limit_applies_even_if_the_submitter_omits_it(worker: MemoryBroker) -> N
 def test_unserializable_result_fails_the_task(worker: MemoryBroker) -> None:
     result = ended(worker, nothing_for_json.enqueue())
     assert (result.status, result.errors[0].exception_class) == ("FAILED", TypeError)
+
+
+def test_returned_workflow_is_rejected_with_the_decorator_to_use(worker: MemoryBroker) -> None:
+    result = ended(worker, fan_out.enqueue())
+    assert result.status == "FAILED"
+    assert "`@app.task`" in result.errors[0].traceback
 
 
 def test_final_state_without_an_exception_has_an_error(broker: MemoryBroker) -> None:
