@@ -177,7 +177,7 @@ SENTENCES: Final = {
     "retry.failures_purged": _REJECTED + " the group members that have failed were purged",
     "replayed_error": (
         "that error is recorded, because the task continued after it, so retries replay it without calling the step. "
-        "Use `tq run-again` to rerun the task, and `@step(retry=...)` to retry the step"
+        "`tq run-again` calls it with a new `step_id`. To retry such a step in future tasks, use `@step(retry=...)`"
     ),
     # Cleanup and compensation
     "cleanup": "its cleanup {has_failed:is|has} {status}{detail:| (task {id} {detail})}",
@@ -297,7 +297,10 @@ ADVICE: Final = {
         "again, or retry its members and then call the body with their results. To list the members",
         "tq list --payload {group}",
     ),
-    "replayed_error": Remedy("a retry would replay the error, so rerun the task", "tq run-again {id}"),
+    "replayed_error": Remedy(
+        "a retry would replay the error. Check that the failed step has had no effect, because a rerun gives it a new "
+        "`step_id`. Then continue with `tq run-again {id} --from STEP`"
+    ),
     "overtaken": Remedy(
         "if the task may run after the later tasks with its order key, retry it out of order",
         "tq retry --out-of-order {id}",

@@ -19,7 +19,7 @@ from tq.durable.context import DurableContext, is_last_attempt, outcome_of_attem
 from tq.durable.replay.branches import enter_function
 from tq.durable.replay.cancellations import track_timeouts, track_trio_timeouts
 from tq.durable.replay.sequencer import CHECK, Sequencer
-from tq.durable.replay.step_errors import ErrorPause
+from tq.durable.replay.step_errors import RERUN_ADVICE, ErrorPause
 from tq.durable.replay.step_log import StepLog
 from tq.durable.replay.warnings import warn_snooze_after_final_error
 from tq.model import handover_record, step_record
@@ -73,7 +73,7 @@ def fail_run(
     if name is not None:
         error.add_note(
             f"{REPLAYED_ERROR}`{name}`, because the task continued after it. Retries replay the error and do not call "
-            "the step again. Use `@step(retry=...)` to retry the step, or `tq run-again` to rerun the task."
+            f"the step again. {RERUN_ADVICE} To retry such a step in future tasks, use `@step(retry=...)`."
         )
     # A step's error reaches the task as a copy of the stored error. The `give_up_on` predicate, which decides whether a
     # failure is permanent, needs the original exception with all its attributes.
@@ -88,8 +88,20 @@ def fail_run(
         failure = FailureBody.decode(body)
         if name is not None:
             failure = failure._replace(facts=(failure.facts or FailureFacts())._replace(is_replayed=True))
+            if not failure.is_permanent and _repeats_failure(step_log, error):
+                failure = failure._replace(is_permanent=True, retry_after_ms=None, is_unmet=False)
         body = _account_for_awaited_tasks(failure, error, context).encode()
     return original, AttemptOutcome(kind, body)
+
+
+def _repeats_failure(step_log: StepLog, error: BaseException) -> bool:
+    """Return whether a run has only replayed its way to a stored error, and has left no failed step to retry.
+
+    Further attempts would look like a recovery in progress, and would keep the task's keys for hours. Other tasks than
+    durable ones may have effects outside steps, which a retry can still change.
+    """
+    with step_log.writer.lock:
+        return step_log.is_durable and step_log.has_only_replayed and step_log.errors.is_only_final(error)
 
 
 def finish_run(context: DurableContext, step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:

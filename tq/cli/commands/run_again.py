@@ -36,7 +36,8 @@ def run_again(
 ) -> None:
     """Rerun a finished task as a new task, and print the new task's ID.
 
-    To resume the original task under its existing ID instead, use tq retry.
+    The new task has new idempotency keys, so it can repeat a payment. Without --from, it repeats every step. To resume
+    the original task under its existing ID and keys instead, use tq retry.
 
     Example: tq run-again 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 --from send
     """

@@ -31,6 +31,10 @@ EXACT_SNAPSHOTS: Final = 32
 WAIT_IN_STEP_ADVICE: Final = (
     "To wait and call the step again, declare it with `@step(retry=Retry(...))` and raise `Retry.after(seconds)` in it."
 )
+RERUN_ADVICE: Final = (
+    "Check that the step has had no effect, because a rerun gives it a new `step_id`. Then continue with "
+    "`tq run-again ID --from STEP`."
+)
 
 
 class SnoozeReplayed(Fatal):
@@ -167,7 +171,7 @@ class StepErrors:
         _snooze, name = self._final[id(snooze)]
         failure = SnoozeReplayed(
             f"step `{name}` raised Snooze, but cannot be called again, because the task then started another step or "
-            f"wait, for example in `finally`. {WAIT_IN_STEP_ADVICE} Then rerun the task with `tq run-again`."
+            f"wait, for example in `finally`. {WAIT_IN_STEP_ADVICE} {RERUN_ADVICE}"
         )
         self.add_final(failure, name)
         return failure.with_traceback(error.__traceback__)
@@ -176,6 +180,10 @@ class StepErrors:
         """Return whether ``error`` is the unhandled timeout of a durable wait, or is a group that contains one."""
         timeouts = [pending.error for pending in self.pending if not pending.is_step]
         return any(isinstance(part, WaitTimeout) and part in timeouts for part in parts_of(error))
+
+    def is_only_final(self, error: BaseException) -> bool:
+        """Return whether every part of ``error`` comes from a final error, and a retry would run no step again."""
+        return not self.pending and not self.unhandled_keys and all(map(self.final_step_of, parts_of(error)))
 
     def final_step_behind(self, error: BaseException) -> str | None:
         """Return the step whose final error the function was handling when it raised ``error`` itself, or None."""

@@ -1,0 +1,97 @@
+"""A durable task stops retrying when every attempt would only replay a step's final error."""
+
+from __future__ import annotations
+
+import itertools
+from contextlib import suppress
+
+import pytest
+
+from tq import App, Retry, step
+from tq.testing import memory_broker
+
+FUTILE = ["finally", "raised again", "translated", "retry after"]
+CURABLE = ["no cleanup", "failing cleanup", "caught fallback", "other error", "mixed group", "plain task"]
+
+
+@pytest.mark.parametrize("case", FUTILE + CURABLE)
+def test_retries_end_only_if_they_cannot_help(case: str) -> None:
+    app, calls, runs = App(), [], itertools.count(1)
+
+    @step(name="call")
+    def call(name: str, failures: int = 0) -> None:
+        calls.append(name)
+        if calls.count(name) <= failures:
+            raise ConnectionError(name)
+
+    def dunning() -> None:
+        call("remind")
+        try:
+            call("collect", 3)
+        except ConnectionError as error:
+            if case in ("no cleanup", "finally"):
+                raise
+            call("notify")
+            match case:
+                case "translated":
+                    raise LookupError from error
+                case "retry after":
+                    raise Retry.after(1) from error
+                case "failing cleanup":
+                    call("close", 3)
+                    return
+                case "caught fallback":
+                    with suppress(ConnectionError):
+                        call("fallback", 3)
+                        return
+                case "other error" | "mixed group" | "plain task" if next(runs) > 3:
+                    return
+                case "other error":
+                    raise OSError from None
+                case "mixed group":
+                    raise ExceptionGroup("both", [error, OSError()]) from None
+            raise
+        finally:
+            if case == "finally":
+                call("close")
+
+    task = (app.task if case == "plain task" else app.durable_task)(name="dunning")(dunning)
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = task.submit()
+        broker.advance(120)
+        status = handle.status()
+        if case in CURABLE:
+            assert status.state == "completed"
+            return
+        assert (status.state, status.reason, status.attempt, calls.count("collect")) == ("dead", "futile", 2, 1)
+        assert handle.explain().facts["is_error_replayed"]
+
+
+def test_saga_is_compensated_without_waiting_for_futile_retries() -> None:
+    app, calls = App(), []
+
+    @app.task(name="release")
+    def release() -> None:
+        calls.append("release")
+
+    @step(name="reserve", undo=release)
+    def reserve() -> None:
+        raise ConnectionError
+
+    @step(name="close")
+    def close() -> None:
+        calls.append("close")
+
+    @app.durable_task(name="order")
+    def order() -> None:
+        try:
+            reserve()
+        finally:
+            close()
+
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = order.submit()
+        broker.advance(60)
+        assert (handle.status().state, calls) == ("dead", ["close", "release"])
