@@ -43,12 +43,21 @@ def test_copy_behaves_like_the_original(error: Exception, observe: Callable[[Any
         assert (observe(each), str(each)) == (observe(error), str(error))
 
 
-def round_trip(error: BaseException, *, has_details: bool = True) -> Any:
+def round_trip(error: BaseException, *, has_details: bool = True, message: str = "message") -> Any:
     codec = JsonCodec()
     packed = pack_error(codec, error)
     details = describe_error(codec, error, packed) if has_details else ()
-    row = step_record.encode_error(b"key", "step", 0, ["Type", "message", ""], packed.form, details)
+    row = step_record.encode_error(b"key", "step", 0, ["Type", message, ""], packed.form, details)
     return restore_error(codec, step_record.decode(step_record.with_extras(row, ordinal=1)))
+
+
+@pytest.mark.parametrize("command", [["convert", "a.png"], "echo 'a'", "false", Path("/bin/false")])
+def test_failed_command_keeps_the_text_that_an_earlier_python_gave_it(command: Any) -> None:
+    error = subprocess.CalledProcessError(2, command)
+    for message in (f"Command '{command}' returned non-zero exit status 2.", str(error)):
+        restored = round_trip(error, message=message)
+        assert (str(restored), restored.returncode, type(restored)) == (message, 2, subprocess.CalledProcessError)
+        assert repr(restored) == repr(round_trip(error))
 
 
 def test_frozen_error_keeps_its_fields() -> None:

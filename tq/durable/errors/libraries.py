@@ -29,6 +29,15 @@ class HeaderExcerpt(NamedTuple):
     values: dict[str, str | None]
 
 
+def has_earlier_wording(error: BaseException, message: str) -> bool:
+    """Return whether ``message`` is the text that ``error`` had before Python 3.15, and differs from its text now."""
+    subprocess = sys.modules.get("subprocess")
+    if subprocess is None or type(error).__str__ is not subprocess.CalledProcessError.__str__:
+        return False
+    failed: Any = error
+    return str(error) != message == f"Command '{failed.cmd}' returned non-zero exit status {failed.returncode}."
+
+
 def native_fields(error: BaseException) -> dict[str, Any]:
     """Return the fields that are implemented in C, such as ``errno``. Only an ``OSError``'s can have any type."""
     names = [

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 from tq.durable.errors.describe import PACKED, PLAIN_TASK_ERROR
-from tq.durable.errors.libraries import WORDING, load_validation_error
+from tq.durable.errors.libraries import WORDING, has_earlier_wording, load_validation_error
 from tq.durable.errors.packed import create_error, find_error_class, unpack_error, unpack_member
 from tq.durable.errors.stand_ins import (
     Fields,
@@ -73,6 +73,8 @@ class _Builder:
             if shown is None or _try_print(str, each) is None:
                 # A durable task has always received a `repr` with the message, and its steps' keys may depend on it.
                 override(each, {}, message, shown if tag == PLAIN_TASK_ERROR else None)
+            elif has_earlier_wording(each, message):  # The keys of the task's later steps may depend on the text.
+                override(each, {}, message, shown)
         return error
 
     def _build_error(
