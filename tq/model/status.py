@@ -168,6 +168,7 @@ class NodeStatus(TypedDict, total=False):
     applied: int
     checkpointed: int
     log_format: int
+    newest_log_format: int  # The newest format that the node can read.
     store_format: int
     disagreements: dict[str, int]  # The first log entry for which each of these members had another outcome.
     corrupt_nodes: dict[str, str]  # The reason for each member that has reported corruption, including this one.

@@ -297,6 +297,12 @@ def test_status_shows_the_formats_of_the_nodes_that_report_them() -> None:
     assert re.search(r"Log format 7.*format 1 \(without.* n2.*format 2 \(with .* n1", result.stderr)
 
 
+@pytest.mark.parametrize(("newest", "is_open"), [(8, True), (7, False), (None, False)])
+def test_status_shows_whether_the_downgrade_window_is_open(newest: int | None, is_open: bool) -> None:
+    result = status(make_three_nodes(n1={"log_format": 7, "store_format": 2, "newest_log_format": newest}))
+    assert ("downgrade window is open" in result.stderr) == is_open
+
+
 def test_disagreement_without_a_majority_degrades_the_cluster() -> None:
     result = status(make_three_nodes(n1={"disagreements": {"n2": 8}}, n2={"disagreements": {"n1": 8}}))
     assert result.stderr.startswith("Degraded")
