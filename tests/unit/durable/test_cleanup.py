@@ -20,7 +20,7 @@ from tq import (
 )
 from tq.diagnosis.tasks import suggest_for_cleanup
 from tq.testing import memory_broker
-from tq.worker.attempts.warnings import CLEANUP_HINTS, UNDO_AFTER_EVENT
+from tq.worker.attempts.warnings import CLEANUP_HINTS, OLD_HISTORY_EVENT, UNDO_AFTER_EVENT
 
 DAY = 24 * 3600
 
@@ -543,6 +543,23 @@ def test_cleanup_reaches_only_the_queues_of_the_workers_key(cloud, queues, state
 
 def cleanup_warnings(worker):
     return [event for event, _fields in worker.log_events if event in CLEANUP_HINTS]
+
+
+@pytest.mark.parametrize("key", [None, "order_key", "unique"])
+def test_history_without_the_cleanup_guarantee_is_reported_only_if_it_has_a_key(cloud, key):
+    def nap() -> None:
+        sleep(DAY)
+
+    old, new = App(), App()
+    old.durable_task(name="nap", wait_for_cleanup=False)(nap)
+    new.durable_task(name="nap")(nap)
+    old_worker = cloud.broker.run(old)
+    id = cloud.broker.client.submit("nap", b"{}", **({key: "a"} if key else {})).id
+    cloud.broker.advance(60)
+    old_worker.kill()
+    worker = cloud.broker.run(new)
+    assert cloud.broker.client.wait(id, 2 * DAY).state == "completed"
+    assert cleanup_warnings(worker) == ([OLD_HISTORY_EVENT] if key else [])
 
 
 def test_conflicting_undo_after_is_rejected_or_reported(cloud):

@@ -32,8 +32,13 @@ class OverrunWatch:
     _replica: Replica
     _leadership: Leadership
 
-    def on_heartbeat(self, session: bytes, listed: list[list[Any]]) -> list[list[Any]]:
-        """End the session's overruns that are not listed, and return those that block other tasks."""
+    def on_heartbeat(self, session: bytes, listed: list[list[Any]]) -> list[list[Any]] | None:
+        """End the session's overruns that are not listed, and return those that block other tasks.
+
+        Returns None if the log format has no overruns, so that the worker can warn about an overlap.
+        """
+        if self._replica.machine.format < OVERRUNS_FORMAT:
+            return None
         txn = self._replica.txn
         overruns = list(overrun_record.read_all(txn, session))
         if not overruns:

@@ -33,11 +33,12 @@ class TypeWarnings:
 
 # ---- cleanup -----------------------------------------------------------------------------------------
 
-OLD_HISTORY_EVENT: Final = "wait_for_cleanup has no effect on a task that began without it"
+OLD_HISTORY_EVENT: Final = "task began without wait_for_cleanup, so it releases its keys before its compensations run"
 UNDO_AFTER_EVENT: Final = "undo_after has no effect on a task with wait_for_cleanup"
 CLEANUP_HINTS: Final = {
     OLD_HISTORY_EVENT: (
-        "the task can finish before its cleanup. The option applies to new tasks and after continue-as-new"
+        "if the task fails, its compensations can undo the work of the next task with its key. "
+        "New tasks wait for their cleanup, as does this one after continue-as-new"
     ),
     UNDO_AFTER_EVENT: "its compensations start without a delay. Remove `undo_after` from the submission",
 }
@@ -53,7 +54,8 @@ class CleanupWarnings:
         """Check a task whose code has ``wait_for_cleanup=True``."""
         rows = StepLogPage.decode(grant.step_log).rows if grant.step_log else []
         if any(row != cleanup_rows.START_ROW for _time_ms, row in rows[:1]):
-            self._warn(OLD_HISTORY_EVENT, spec.type, spec.id)
+            if spec.order_key or spec.unique:  # After an upgrade, every older durable task would cause a warning.
+                self._warn(OLD_HISTORY_EVENT, spec.type, spec.id)
         elif spec.undo_after_ms:
             self._warn(UNDO_AFTER_EVENT, spec.type, spec.id)
 
@@ -63,7 +65,12 @@ class CleanupWarnings:
 QUEUE_CHECKS_MAX: Final = 1_000
 OVERRUN_MS: Final = 1_000  # A handler that can be interrupted normally stops within this time.
 OVERRUN_EVENT: Final = "handler is still running after its timeout or deadline, and keeps its keys and limits"
+OVERLAP_EVENT: Final = "handler is still running after its timeout or deadline, and other tasks can overlap it"
 EXTRA_RUN_HINTS: Final = {
+    OVERLAP_EVENT: (
+        "its keys, limits and schedule are free, because the cluster still uses the previous release's log format. "
+        "Give each blocking call a timeout that is shorter than the task's, or end the downgrade window"
+    ),
     OVERRUN_EVENT: (
         "the next tasks with those keys, limits or schedules wait until it ends. "
         "Give each blocking call a timeout that is shorter than the task's"
@@ -84,6 +91,8 @@ class ExtraRunWarnings:
         self._unchecked: dict[tuple[str, str], bytes] = {}
         self._checked: set[tuple[str, str]] = set()  # Each costs one request, which a key's rate limit counts.
         self.needs_queues = False  # Whether the worker should request the queues' settings.
+        self._keeps_keys: bool | None = None  # Whether the cluster keeps an overrun's keys. None until a heartbeat.
+        self._unreported: dict[str, tuple[bytes, list[str]]] = {}  # An overrun's ID and exclusions, by task type.
 
     def _list_exclusions(self, attempt: RunningAttempt) -> list[str]:
         """Return the keys, limits and schedules that keep other tasks from running alongside an attempt."""
@@ -102,7 +111,7 @@ class ExtraRunWarnings:
         """Report a handler that is still running ``OVERRUN_MS`` after its timeout or deadline, if it has exclusions."""
         context = attempt.context
         if exclusions := self._list_exclusions(attempt):
-            self._warn(OVERRUN_EVENT, context.type, attempt.id, holds=exclusions)
+            self._report(context.type, attempt.id, exclusions)
         elif (key := (context.type, context.queue)) not in self._checked and len(self._checked) < QUEUE_CHECKS_MAX:
             self._checked.add(key)
             self._unchecked[key] = attempt.id
@@ -120,7 +129,22 @@ class ExtraRunWarnings:
         }
         for (type_, queue), id in unchecked.items():
             if queue in limited:
-                self._warn(OVERRUN_EVENT, type_, id, holds=[f"queue {queue}"])
+                self._report(type_, id, [f"queue {queue}"])
+
+    def on_heartbeat_reply(self, reply: m.HeartbeatReply) -> None:
+        """Note whether the cluster keeps the keys of overruns, and report those from before the first reply."""
+        self._keeps_keys = reply.blocking is not None
+        while self._unreported:
+            type_, (id, exclusions) = self._unreported.popitem()
+            self._report(type_, id, exclusions)
+
+    def _report(self, type_: str, id: bytes, exclusions: list[str]) -> None:
+        if self._keeps_keys is None:
+            self._unreported.setdefault(type_, (id, exclusions))
+        elif self._keeps_keys:
+            self._warn(OVERRUN_EVENT, type_, id, holds=exclusions)
+        else:
+            self._warn(OVERLAP_EVENT, type_, id, despite=exclusions)
 
 
 # ---- missing options ---------------------------------------------------------------------------------

@@ -8,8 +8,10 @@ from contextlib import suppress
 import pytest
 
 from tq import App, Retry, Unique, step
+from tq.statemachine import format_version
+from tq.statemachine.log_formats import OVERRUNS_FORMAT
 from tq.testing import memory_broker
-from tq.worker.attempts.warnings import OVERRUN_EVENT
+from tq.worker.attempts.warnings import OVERLAP_EVENT, OVERRUN_EVENT
 
 ONCE = Retry(max_attempts=1)
 
@@ -38,6 +40,26 @@ def test_overrun_with_a_key_is_reported(time_limit, key):
     task = app.task(name="write", retry=ONCE)(block).options(**{time_limit: 3, key: "page"})
     (warning,) = run_twice(app, task.submit, OVERRUN_EVENT)
     assert (warning["type"], warning["holds"]) == ("write", [key])
+
+
+@pytest.mark.parametrize("newest_format", [OVERRUNS_FORMAT - 1, OVERRUNS_FORMAT])
+def test_warning_matches_what_the_log_format_does_with_the_key(monkeypatch, newest_format):
+    monkeypatch.setattr(format_version, "FORMATS", range(1, newest_format + 1))
+    app, events = App(), []
+
+    @app.task(name="write", retry=ONCE, timeout=3)
+    async def write() -> None:
+        events.append("start")
+        await block()
+        events.append("end")
+
+    with memory_broker() as broker:
+        worker = broker.run(app)
+        write.options(order_key="page").submit_many([(), ()])
+        broker.advance(20)
+        warnings = [name for name, _fields in worker.log_events if name in (OVERLAP_EVENT, OVERRUN_EVENT)]
+    kept = newest_format == OVERRUNS_FORMAT
+    assert (events[1], warnings) == (("end", [OVERRUN_EVENT]) if kept else ("start", [OVERLAP_EVENT]))
 
 
 @pytest.mark.parametrize("options", [{"during": "pending"}, {"seconds": 4}])
