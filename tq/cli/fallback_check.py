@@ -161,7 +161,11 @@ class FallbackCheck:
             print_message(f"more tasks in the queue {queue} fail, in addition to those listed")
         names = [worker.name for worker in self.fallbacks]
         if not names:
-            if has_failed:
+            if has_failed and any(str(worker.info.get("version")).startswith("0.14.") for worker in self._own_pool):
+                print_message(
+                    "tq 0.14 has no fallback workers, so let these tasks finish before you replace its workers"
+                )
+            elif has_failed:
                 start = command("tq worker {} --fallback", module)
                 print_message(f"to let these tasks finish, keep one worker of the outgoing release with `{start}`")
             return
