@@ -324,11 +324,20 @@ def test_durable_function_may_cancel_by_id_but_not_update(broker):
 EDITED = b'{"name": "edited"}'
 
 
+def test_only_an_operator_replaces_a_payload_and_the_audit_log_records_it(broker):
+    handle = note.submit("first")
+    with pytest.raises(tq.PermissionDenied):
+        app.client.update(handle.id, payload=EDITED, delay=HOUR)
+    assert (handle.status().state, broker.client.audit(what="tasks.update")) == ("pending", [])
+    broker.client.update(handle.id, payload=EDITED)
+    assert [change.facts["new_payload"] for change in broker.client.audit(what="tasks.update")] == [True]
+
+
 @pytest.mark.parametrize("options", [{}, {"delay": HOUR}, {"fair_key": "k"}, {"idempotency_key": "k"}], ids=str)
 def test_task_runs_once_with_its_new_payload(broker, options):
     handle = note.options(**options).submit("first")
     due_at = app.client.get(handle.id).due_at
-    app.client.update(handle.id, payload=EDITED)
+    broker.client.update(handle.id, payload=EDITED)
     assert app.client.get(handle.id).due_at == due_at
     if "idempotency_key" in options:
         assert note.options(**options).submit("first").id == handle.id
@@ -345,14 +354,14 @@ def test_task_runs_once_with_its_new_payload(broker, options):
 def test_task_with_a_key_keeps_its_payload(broker, options):
     handle = note.options(**options).submit("first")
     with pytest.raises(InvalidState):
-        app.client.update(handle.id, payload=EDITED)
+        broker.client.update(handle.id, payload=EDITED)
     broker.run(app)
     assert handle.result() == "first"
 
 
 def test_new_payload_keeps_the_place_in_the_queue(broker):
     first, _second = note.submit("first"), note.submit("second")
-    app.client.update(first.id, payload=EDITED)
+    broker.client.update(first.id, payload=EDITED)
     broker.worker(app, concurrency=1)
     broker.run_until_done()
     assert runs == ["edited", "second"]
@@ -365,6 +374,6 @@ def test_started_task_keeps_its_payload(broker):
     before = app.client.get(handle.id)
     assert before.state == "scheduled"
     with pytest.raises(InvalidState):
-        app.client.update(handle.id, payload=EDITED, delay=0)
+        broker.client.update(handle.id, payload=EDITED, delay=0)
     after = app.client.get(handle.id)
     assert (after.payload, after.due_at) == (before.payload, before.due_at)

@@ -64,7 +64,7 @@ ROUTES: Final = (
     PageRoute("GET", "/selected/{action}", preview_selection, OPERATE),
     PageRoute("POST", "/selected/{action}", apply_to_selection, OPERATE),
     PageRoute("POST", "/do/{operation}", run_action, SUBMIT | OPERATE | ADMIN),
-    PageRoute("POST", "/edit/{id}", edit_payload, SUBMIT),
+    PageRoute("POST", "/edit/{id}", edit_payload, OPERATE),
     PageRoute("POST", "/again/{id}", resubmit_task, SUBMIT),
     PageRoute("POST", "/answer/{id}", complete_promise, SUBMIT),
     PageRoute("POST", "/signal/{id}", send_signal, SUBMIT),

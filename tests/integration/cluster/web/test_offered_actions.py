@@ -36,6 +36,17 @@ def test_task_page_shows_a_key(shop, queue, option):
     assert f"key of {option}" in open_page(shop, f"/tasks/{id}")
 
 
+@pytest.mark.parametrize(("role", "may_edit"), [("app", False), ("operator", True)])
+def test_only_an_operator_can_change_arguments(shop, queue, role, may_edit):
+    key = shop.admin.create_key(queue, role).key
+    id = shop.admin.submit("t", b"{}", queue=queue, content_type="application/json").id
+    assert ("/edit/" in open_page(shop, f"/tasks/{id}", key)) == may_edit
+    shown = re.search(r'name="shown" value="(\w+)', open_page(shop, f"/tasks/{id}"))[1]
+    form = urlencode({"shown": shown, "payload": '{"n": 1}'}).encode()
+    shop.web.request("POST", f"//edit/{id}", body=form, Authorization=f"Bearer {key}")
+    assert (shop.admin.get(id).payload != b"{}") == may_edit
+
+
 def test_celery_task_keeps_its_identity_when_its_arguments_change(shop, queue):
     message = celery_payload((20, 22), retries=1)
     id = shop.admin.submit("shop.add", message, queue=queue, content_type="application/json").id
