@@ -148,8 +148,9 @@ def test_warm_shutdown_finishes_running_task(page: GuideApp) -> None:
     worker = page.start_worker("-c", "1", "-Q", "warm")
     running_task = page.sleep.apply_async((2,), queue="warm")
     node = f"w{len(page.workers) - 1}@{page.backend.name}"
-    # A task that is received but not yet started would return to its queue.
-    eventually("the task has started", lambda: send_control(page, node, "active") or running_task.ready(), worker)
+    # A task that is received but not yet started would return to its queue. A starting worker does not reply.
+    inspect = page.app.control.inspect([node])
+    eventually("the task has started", lambda: (inspect.active() or {}).get(node) or running_task.ready(), worker)
     page.app.control.broadcast("shutdown", destination=[node])
     assert running_task.get(timeout=TIMEOUT_S) == "rested"
     if page.backend.is_tq:  # On Redis, the worker was still running after 30 seconds.
