@@ -19,8 +19,7 @@ def create_environment(folder: Path, python: Path) -> None:
     run(python, "-m", "venv", "--clear", folder)
     with tempfile.TemporaryDirectory(prefix="tq-release-") as dist:
         run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", dist)
-        # A cached build of uWSGI could be linked to another installation of this Python version.
-        options = ("--quiet", "--disable-pip-version-check", "--no-cache-dir", "--constraint", CONSTRAINTS)
+        options = ("--quiet", "--disable-pip-version-check", "--constraint", CONSTRAINTS)
         run(folder / "bin" / "pip", "install", *options, "--requirement", REQUIREMENTS, *Path(dist).iterdir())
 
 
