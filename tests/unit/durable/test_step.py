@@ -630,6 +630,7 @@ def test_unconfigured_django_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None
 
 def _import_django(monkeypatch: pytest.MonkeyPatch, connections: Any, *, is_configured: bool) -> None:
     settings = SimpleNamespace(configured=is_configured)
+    monkeypatch.setitem(sys.modules, "django", SimpleNamespace())
     monkeypatch.setitem(sys.modules, "django.db", SimpleNamespace(connections=connections))
     monkeypatch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=settings))
 
