@@ -73,11 +73,13 @@ def find_discarding_frame(frame: FrameType) -> FrameType | None:
     calls, use = [], _Use.RETURNED
     while use is _Use.RETURNED and (caller := frame.f_back) is not None:
         code, offset = caller.f_code.co_code, _next_offset(caller)
-        is_await = code[caller.f_lasti] == _SEND and frame.f_code.co_flags & inspect.CO_COROUTINE
-        if not is_await:
-            if offset >= len(code) or code[offset] not in _FOLLOWED:
+        if frame.f_code.co_flags & inspect.CO_COROUTINE:
+            if code[caller.f_lasti] != _SEND:  # An event loop has resumed the coroutine, and stores its result.
                 return None
+        elif offset < len(code) and code[offset] in _FOLLOWED:
             calls.append((caller, frame.f_code))
+        else:
+            return None
         frame, use = caller, _find_use(caller.f_code, caller.f_lasti)
     return frame if use is _Use.DISCARDED and all(_is_direct_call(*call) for call in calls) else None
 
@@ -144,10 +146,11 @@ def _is_result_discarded(caller: FrameType) -> Discarded:
 
 def _is_direct_call(caller: FrameType, called: CodeType) -> bool:
     """Return whether a frame receives the result of ``called`` itself, rather than through a built-in function."""
-    callee = _callee_instructions(caller.f_code, caller.f_lasti)
+    if (is_python := _calls_python(caller)) is not None:
+        return is_python
     # The owner of a method cannot be looked up if it is the result of another call, as in `group(...).then(...)`.
-    is_method = bool(callee) and "_ATTR" in callee[-1].opname and callee[-1].argval == called.co_name
-    return is_method or bool(_calls_python(caller))
+    callee = _callee_instructions(caller.f_code, caller.f_lasti)
+    return bool(callee) and "_ATTR" in callee[-1].opname and callee[-1].argval == called.co_name
 
 
 def _calls_python(caller: FrameType) -> bool | None:

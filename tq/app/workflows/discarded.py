@@ -24,7 +24,10 @@ def check_submitted(name: str) -> None:
     step_log, is_in_step = context.step_log, CURRENT_STEP.get() is not None
     message = _describe(frame.f_code.co_name, builder.f_code.co_name, name, is_in_step=is_in_step)
     if step_log is None:
-        raise DiscardedWorkflow(message, detail={MISPLACED: True})
+        error = DiscardedWorkflow(message, detail={MISPLACED: True})
+        if context.channel is None:
+            raise error
+        context.stop_with(error)  # An `except Exception` block would skip the rest of its work, and hide the mistake.
     if step_log.history.is_strict and (is_in_step or not step_log.is_durable):
         pause_until_deploy(context, name, message)
     refuse(context, name, message, is_discarded=True)

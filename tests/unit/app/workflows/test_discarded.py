@@ -28,6 +28,14 @@ def keep_all():
     return kept.extend(map(invoice.task, range(3)))
 
 cached = cache(flow)
+
+class Service:
+    async def run(self):  # The event loop resumes a coroutine through a method with this name.
+        return flow()
+
+    @cache
+    def plan(self):
+        return flow()
 """
 
 
@@ -80,6 +88,9 @@ class Billing:
         "job = flow()",
         "job = invoice.task(1)\njob = job.then(invoice)",
         "for n in range(3):\n  result = invoice.task(n)",
+        "try:\n  call = invoice.task(1)\n  call.options(delay=1)\n  call.submit()\nexcept Exception:\n  pass",
+        "try:\n  await aflow()\nexcept Exception:\n  pass",
+        "try:\n  flow()\nexcept BaseException:\n  return 1",
     ],
 )
 def test_discarded_workflow_ends_a_plain_task_at_its_first_attempt(body):
@@ -95,6 +106,9 @@ def test_discarded_workflow_ends_a_plain_task_at_its_first_attempt(body):
         ("return flow()", 3),
         ("return await aflow()", 3),
         ("return await asyncio.create_task(aflow())", 3),
+        ("return await asyncio.create_task(Service().run())", 3),
+        ("return group(await asyncio.gather(Service().run(), Service().run()))", 6),
+        ("service = Service()\nservice.plan()\nreturn service.plan()", 3),
         ("flow().submit()", 3),
         ("await flow().asubmit()", 3),
         ("start()", 3),
