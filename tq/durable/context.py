@@ -24,6 +24,7 @@ __all__ = [
     "DurableContext",
     "HistoryRule",
     "context_outside_step",
+    "ends_at_final_error",
     "is_last_attempt",
     "outcome_of_attempt",
     "unrecorded",
@@ -96,6 +97,20 @@ def outcome_of_attempt(
     if context.side_state.has_no_attempts_for_bugs and not _has_progressed(context):
         return end_at_programming_error(outcome, error)
     return outcome
+
+
+def ends_at_final_error(context: DurableContext, error: BaseException) -> bool:
+    """Return whether the task's default attempts end, because this run has only replayed its way to a stored error.
+
+    Hours of further attempts would look like a recovery in progress, and would keep the task's keys. The rule is that
+    for programming errors, so code that counts its attempts still reaches its fallback. Other tasks than durable ones
+    may have effects outside steps, which a retry can still change.
+    """
+    step_log = context.step_log
+    if step_log is None or not step_log.is_durable or not context.side_state.has_no_attempts_for_bugs:
+        return False
+    with step_log.writer.lock:
+        return step_log.has_only_replayed and step_log.errors.is_only_final(error)
 
 
 def _has_progressed(context: DurableContext) -> bool:

@@ -15,7 +15,7 @@ from typing import Any
 from tq import limits
 from tq.attempt.checkpoints import afetch_page, fetch_page
 from tq.attempt.outcomes import MISMATCHED, STOPPED_OUTCOME, PermanenceCheck, is_futile, outcome_of_error
-from tq.durable.context import DurableContext, is_last_attempt, outcome_of_attempt
+from tq.durable.context import DurableContext, ends_at_final_error, is_last_attempt, outcome_of_attempt
 from tq.durable.replay.branches import enter_function
 from tq.durable.replay.cancellations import track_timeouts, track_trio_timeouts
 from tq.durable.replay.sequencer import CHECK, Sequencer
@@ -88,20 +88,10 @@ def fail_run(
         failure = FailureBody.decode(body)
         if name is not None:
             failure = failure._replace(facts=(failure.facts or FailureFacts())._replace(is_replayed=True))
-            if not failure.is_permanent and _repeats_failure(step_log, error):
+            if not failure.is_permanent and ends_at_final_error(context, error):
                 failure = failure._replace(is_permanent=True, retry_after_ms=None, is_unmet=False)
         body = _account_for_awaited_tasks(failure, error, context).encode()
     return original, AttemptOutcome(kind, body)
-
-
-def _repeats_failure(step_log: StepLog, error: BaseException) -> bool:
-    """Return whether a run has only replayed its way to a stored error, and has left no failed step to retry.
-
-    Further attempts would look like a recovery in progress, and would keep the task's keys for hours. Other tasks than
-    durable ones may have effects outside steps, which a retry can still change.
-    """
-    with step_log.writer.lock:
-        return step_log.is_durable and step_log.has_only_replayed and step_log.errors.is_only_final(error)
 
 
 def finish_run(context: DurableContext, step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from tq import App, Retry, step
+from tq import App, Retry, WaitTimeout, current, step
 from tq.testing import memory_broker
 
 FUTILE = ["finally", "raised again", "translated", "retry after"]
@@ -44,7 +44,7 @@ def test_retries_end_only_if_they_cannot_help(case: str) -> None:
                     with suppress(ConnectionError):
                         call("fallback", 3)
                         return
-                case "other error" | "mixed group" | "plain task" if next(runs) > 3:
+                case "other error" | "mixed group" | "plain task" if next(runs) > 6:
                     return
                 case "other error":
                     raise OSError from None
@@ -59,12 +59,12 @@ def test_retries_end_only_if_they_cannot_help(case: str) -> None:
     with memory_broker() as broker:
         broker.run(app)
         handle = task.submit()
-        broker.advance(120)
+        broker.advance(900)
         status = handle.status()
         if case in CURABLE:
             assert status.state == "completed"
             return
-        assert (status.state, status.reason, status.attempt, calls.count("collect")) == ("dead", "futile", 2, 1)
+        assert (status.state, status.reason, status.attempt, calls.count("collect")) == ("dead", "futile", 5, 1)
         assert handle.explain().facts["is_error_replayed"]
 
 
@@ -93,5 +93,46 @@ def test_saga_is_compensated_without_waiting_for_futile_retries() -> None:
     with memory_broker() as broker:
         broker.run(app)
         handle = order.submit()
-        broker.advance(60)
+        broker.advance(120)
         assert (handle.status().state, calls) == ("dead", ["close", "release"])
+
+
+@pytest.mark.parametrize(("retry", "last_attempt"), [({}, 5), ({"retry": Retry(max_attempts=7)}, 7)])
+def test_function_reaches_its_last_attempt_and_recognizes_it(retry: dict[str, Retry], last_attempt: int) -> None:
+    app = App()
+
+    @step(name="charge")
+    def charge() -> None:
+        raise ConnectionError
+
+    audit = step(name="audit")(lambda: None)
+
+    @app.durable_task(name="order", **retry)
+    def order() -> int:
+        try:
+            charge()
+        except ConnectionError as error:
+            audit()
+            if current().will_retry(error):
+                raise
+        return current().attempt
+
+    with memory_broker() as broker:
+        broker.run(app)
+        assert order.submit().result(timeout=900) == last_attempt
+
+
+def test_will_retry_is_false_for_an_expired_wait() -> None:
+    app = App()
+    approval = app.promise("approval", bool)
+
+    @app.durable_task(name="order")
+    def order() -> bool:
+        try:
+            return approval.task().result(timeout=60)
+        except WaitTimeout as error:
+            return current().will_retry(error)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        assert order.submit().result(timeout=900) is False
