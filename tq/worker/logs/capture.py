@@ -7,7 +7,8 @@ The application's handlers stay in charge. tq adds three things, which only watc
 2. A last filter on each handler, which notes the record as that handler is about to write it.
 3. A last handler, which acts once every other handler has had its chance to redact or drop the record. It joins the
    last logger that already has a handler, because one on an empty root logger would disable ``basicConfig``. For a
-   logger without handlers, it is ``logging.lastResort``.
+   logger without handlers, it is ``logging.lastResort``. Each log call adds and removes its own, because applications
+   read ``Logger.handlers``, as in ``if not logger.handlers``.
 
 The kinds of worker differ only in their ``Output``. A log call runs no generator here or in ``redaction.py``, because
 an interrupt that arrives while Python closes one is lost.
@@ -88,7 +89,6 @@ class _State:
     lock: Final = threading.Lock()
     outputs: Final[list[Output]] = []
     output: Output | None = None
-    last_handlers: Final[dict[logging.Logger, _LastHandler]] = {}
 
 
 class _Thread(threading.local):
@@ -166,12 +166,13 @@ def _select_output() -> None:
         logging.setLogRecordFactory(factory.inner)
     if isinstance(logging.lastResort, _LastHandler):
         logging.lastResort = logging.lastResort.replaced
-    while _State.last_handlers:
-        logger, last_handler = _State.last_handlers.popitem()
-        logger.removeHandler(last_handler)
-    for each in [logging.root, *logging.root.manager.loggerDict.copy().values()]:
-        for handler in getattr(each, "handlers", ()):
-            if any(isinstance(filter_, _Filter) for filter_ in handler.filters):
+    for logger in [logging.root, *logging.root.manager.loggerDict.copy().values()]:
+        if not isinstance(logger, logging.Logger):
+            continue
+        for handler in logger.handlers:
+            if isinstance(handler, _LastHandler):
+                logger.removeHandler(handler)
+            elif any(isinstance(filter_, _Filter) for filter_ in handler.filters):
                 _surround_filters(handler, [], [])
 
 
@@ -189,7 +190,7 @@ class _RecordFactory:
                 _watch(handler)
                 output.prepare(handler)
             if (logger := call.last_logger) is not None:
-                _add_last_handler(logger)
+                _add_last_handler(logger, call)
             calls.append(call)
         return record
 
@@ -261,20 +262,30 @@ def _surround_filters(handler: logging.Handler, first: list[Any], last: list[Any
 # ---- the last handler --------------------------------------------------------------------------------
 
 
-def _add_last_handler(logger: logging.Logger) -> None:
-    handlers = _State.last_handlers
-    handler = handlers.get(logger) or handlers.setdefault(logger, _LastHandler(logger))
-    if logger.handlers[-1:] != [handler]:
-        logger.removeHandler(handler)
-        logger.addHandler(handler)
+def _add_last_handler(logger: logging.Logger, call: LogCall) -> None:
+    for handler in logger.handlers:
+        if isinstance(handler, _LastHandler) and not handler.is_needed():
+            logger.removeHandler(handler)
+    logger.addHandler(_LastHandler(logger, call=call))
+
+
+_HANDLER_ATTRIBUTES: Final = vars(logging.NullHandler())
 
 
 class _LastHandler(logging.NullHandler):
-    """The last handler of ``logger``. If that is None, this is ``logging.lastResort`` in place of ``replaced``."""
+    """The last handler of ``logger`` for one call, or else ``logging.lastResort`` in place of ``replaced``."""
 
-    def __init__(self, logger: logging.Logger | None, replaced: logging.Handler | None = None) -> None:
-        super().__init__()
+    def __init__(
+        self, logger: logging.Logger | None, replaced: logging.Handler | None = None, call: LogCall | None = None
+    ) -> None:
+        # The inherited constructor registers a finalizer, which would lose an interrupt that arrives while it runs.
+        vars(self).update(_HANDLER_ATTRIBUTES, filters=[])
         self._logger, self.replaced = logger, replaced
+        self._call: Callable[[], LogCall | None] = (lambda: None) if call is None else ref(call)
+
+    def is_needed(self) -> bool:
+        """Return False if the call has ended without reaching this handler, as when a logger's filter rejects it."""
+        return (call := self._call()) is not None and call.record() is not None
 
     def setLevel(self, level: int | str) -> None:
         """Ignore an application's loop over all handlers, so that its handlers with lower levels stay captured."""
@@ -282,6 +293,10 @@ class _LastHandler(logging.NullHandler):
     def handle(self, record: logging.LogRecord) -> bool:
         output, call = _State.output or Output(), _find_call(record)
         is_watched = call is not None
+        if self._logger is not None:
+            is_for_another_call = call is not self._call() if is_watched else self.is_needed()
+            if is_for_another_call:
+                return True
         call = call or _describe_call(output, record)
         if self._logger is None:
             call.handlers = []
@@ -289,6 +304,8 @@ class _LastHandler(logging.NullHandler):
             return True
         elif not is_watched and is_behind_queue(call, self):
             return True  # The application has given all of the logger's handlers to a listener, including this one.
+        else:
+            self._logger.removeHandler(self)
         if is_watched:
             _thread.calls.remove(call)
         last_resort = self._find_last_resort(call)
@@ -305,7 +322,6 @@ class _LastHandler(logging.NullHandler):
             return self.replaced
         if call.handlers or [one for each in call.loggers for one in each.handlers if type(one) is not _LastHandler]:
             return None
-        self._logger.removeHandler(self)  # The application has removed its handlers, and may call `basicConfig` next.
         return logging.lastResort.replaced if isinstance(logging.lastResort, _LastHandler) else logging.lastResort
 
     def _finish(

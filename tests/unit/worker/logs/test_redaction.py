@@ -5,8 +5,10 @@ import json
 import logging
 import sys
 from contextlib import ExitStack, contextmanager, nullcontext
+from contextvars import copy_context
 from logging.handlers import MemoryHandler, QueueHandler, QueueListener
 from queue import Queue
+from threading import Thread
 
 import pytest
 import structlog
@@ -305,6 +307,55 @@ def test_hosts_configuration_is_restored():
         assert handle.log() == REDACTED
     assert (logging.getLogRecordFactory(), logging.lastResort) == before
     assert (log.handlers, handler.filters) == ([handler], [redact])
+
+
+@pytest.mark.parametrize("remove", [lambda: log.removeHandler(log.handlers[0]), lambda: log.handlers.pop()])
+def test_task_manages_its_own_handlers(remove):
+    streams = [io.StringIO() for _ in range(3)]
+
+    def body() -> None:
+        for number, stream in enumerate(streams):
+            if not log.hasHandlers():
+                log.addHandler(logging.StreamHandler(stream))
+            log.info("job %d", number)
+            remove()
+
+    with running(body, list) as handle:
+        assert handle.log() == ["job 0", "job 1", "job 2"]
+    assert [stream.getvalue() for stream in streams] == ["job 0\n", "job 1\n", "job 2\n"]
+
+
+def test_lines_that_a_logger_rejects_leave_no_handlers_behind(monkeypatch):
+    handler, rejected = console(), []
+    monkeypatch.setattr(log, "filters", [lambda record: record.msg == "kept" or rejected.append(record)])
+
+    def body() -> int:
+        for _ in range(100):
+            log.info("noise")
+        count = len(log.handlers)
+        rejected.clear()
+        log.info("kept")
+        return count
+
+    with running(body, lambda: [handler]) as handle:
+        assert handle.result() <= 2 + capture.OPEN_CALLS_MAX
+        assert (handle.log(), log.handlers) == (["kept"], [handler])
+
+
+def test_overlapping_log_calls_are_each_stored_once(monkeypatch):
+    def log_in_thread(record):
+        if record.msg == "outer":
+            thread = Thread(target=copy_context().run, args=(log.info, "inner"))
+            thread.start()
+            thread.join()
+        return True
+
+    def body() -> None:
+        log.info("outer")
+
+    monkeypatch.setattr(log, "filters", [log_in_thread])
+    with running(body, lambda: [console()]) as handle:
+        assert handle.log() == ["inner", "outer"]
 
 
 @pytest.mark.parametrize("store_log", [False, True])
