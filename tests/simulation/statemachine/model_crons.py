@@ -158,7 +158,8 @@ class Crons:
         outcomes = [what for _fence, _attempt, what in task.history if what != "stale"]
         is_in_backoff = task.state is State.SCHEDULED and task.attempt > 0 and outcomes[-1] in ("failed", "timed_out")
         is_overrunning = any(overrun.spec.id == id for overrun in self.model.overruns)
-        return is_in_backoff and task.has_default_policy and not task.step_log and not is_overrunning
+        has_progress = task.checkpoint is not None or bool(task.step_log)
+        return is_in_backoff and task.has_default_policy and not has_progress and not is_overrunning
 
     def run(self, command: c.CronRun) -> Any:
         def do(cron: dict[str, Any]) -> TqError | None:

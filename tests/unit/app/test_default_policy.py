@@ -192,6 +192,7 @@ def test_a_map_has_five_attempts_unless_they_are_set(broker, declared, of_queue,
         ("own policy", False),
         ("queue's policy", False),
         ("steps", False),
+        ("checkpoint", False),
         ("snooze", False),
         ("snooze after a failure", False),
         ("overlap=queue", True),
@@ -212,6 +213,8 @@ def test_a_scheduled_run_in_its_default_backoff_yields_to_the_next_run(broker, k
             return
         if kind == "steps":
             step(name="load")(lambda: None)()
+        if kind == "checkpoint":
+            current().checkpoint(b"row 500")
         if kind == "timeout":
             current().wait_cancelled(10)
         if kind == "snooze" or (kind == "snooze after a failure" and len(ids) > 1):

@@ -70,7 +70,6 @@ from tq.statemachine.commands import (
     Submit,
     Timer,
 )
-from tq.statemachine.durable import step_log
 from tq.statemachine.log_formats import REMOVED_RUNS_FORMAT
 from tq.statemachine.schedules.schedule_spec import ScheduleSpec
 from tq.statemachine.table_scan import scan
@@ -547,13 +546,13 @@ def _unfinished_runs(txn: ReadTxn, ids: list[bytes]) -> list[bytes]:
 
 
 def _yields_to_next_run(txn: ReadTxn, id: bytes) -> bool:
-    """Return whether a run is only waiting for a retry of the default policy, and has no steps to finish or undo."""
+    """Return whether a run is only waiting for a retry of the default policy, and has no progress to lose."""
     task = t.read_task(txn, id)
     return (
         task is not None
         and has_default_policy(task)
         and history.is_in_backoff(txn, task)
-        and not step_log.count_records(txn, task)
+        and not task.flags & t.HAS_CHECKPOINT_OR_STEPS
         and not overrun_record.find(txn, overrun_record.TASK + id)
     )
 
