@@ -138,6 +138,9 @@ class Podman(Engine):
         run(["micromamba", "create", "--quiet", "--yes", *location, *packages], self.environ)
         for name in ("python3", f"python{PYTHON}"):
             (root / "usr/local/bin" / name).symlink_to(f"{prefix}/bin/python{PYTHON}")
+        bundle = Path(f"{root}{prefix}/ssl/cert.pem")  # conda-forge's Python ignores the system's certificates.
+        bundle.unlink()
+        bundle.symlink_to(f"{CERTIFICATES}/ca-certificates.crt")
 
     def base_with_wheels(self, *sources: Path) -> str:
         """Return a base image in which pip can install tq from these source trees without a network."""
