@@ -50,7 +50,7 @@ from django.db import models
 from rest_framework import serializers
 
 from tests.support.step_errors import catch_around_step
-from tq import App, Retry, step
+from tq import App, ConfigError, Retry, step
 from tq.testing import inline
 
 settings.configure()
@@ -285,19 +285,26 @@ async def flaky() -> None:
 """
 
 
-@pytest.mark.parametrize(("decorators", "calls", "warnings"), [("@step\n@retry", 3, 0), ("@retry\n@step", 1, 1)])
-def test_tenacity_retries_or_is_reported(
-    decorators: str, calls: int, warnings: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    app, module = App(runtime="asyncio"), ModuleType("decorated")
+def run_decorated(decorators: str, monkeypatch: pytest.MonkeyPatch) -> int:
+    """Run a decorated step that fails twice, and return the number of its calls."""
+    app, module = App(), ModuleType("decorated")
     monkeypatch.setitem(sys.modules, "decorated", module)
     vars(module).update(step=step, retry=tenacity.retry, calls=[])
     exec(DECORATED.format(decorators=decorators), vars(module))
 
     @app.durable_task(retry=Retry(max_attempts=1))
     async def run() -> None:
-        await asyncio.gather(module.flaky(), return_exceptions=True)
+        await module.flaky()
 
     with inline(app):
         run.submit().result()
-    assert (len(module.calls), sum("decorated.flaky" in each for each in caplog.messages)) == (calls, warnings)
+    return len(module.calls)
+
+
+def test_tenacity_retries_inside_a_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert run_decorated("@step\n@retry", monkeypatch) == 3
+
+
+def test_tenacity_is_rejected_above_a_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(ConfigError, match=r"decorated\.flaky"):
+        run_decorated("@retry\n@step", monkeypatch)

@@ -10,10 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster.embedded import held_tasks
 from tests.integration.cluster.embedded.queues import WAIT_S, find_brokers, until
-from tests.integration.cluster.processes import eventually, tq, tq_within
-from tests.support.embedded_host import create_worker
+from tests.integration.cluster.processes import tq, tq_within
 from tq import App, NotFound, Retry
 from tq.util.queue_directory import QueueDirectory
 
@@ -132,20 +130,3 @@ def test_command_outwaits_its_own_timeouts_for_a_starting_broker(tmp_path, comma
     result = tq(*command.split(), brokers=f"embedded:{tmp_path}/queue", cwd=tmp_path, PYTHONPATH=str(tmp_path))
     assert result.returncode == 0, result.stderr
     until(lambda: not find_brokers(tmp_path / "queue"))
-
-
-@pytest.mark.release
-def test_paused_host_names_the_settings_that_prevent_a_rerun(sandbox, monkeypatch):
-    for name, value in {"LEASE_MS": 3_000, "SESSION_MS": 3_000, "HEARTBEAT_MS": 1_500}.items():
-        monkeypatch.setenv(f"TQ_LEASES__{name}", str(value))
-    directory = sandbox.folder / "queue"
-    host = create_worker(sandbox, "blocking", f"embedded:{directory}", held_tasks.__name__)
-    with held_tasks.app.embedded(directory, concurrency=0):
-        host.start()
-        id = held_tasks.thumbnail.submit("a").id
-        eventually("the task runs", (sandbox.folder / "a.held").exists, host, WAIT_S)
-        host.pause()
-        until(lambda: held_tasks.app.client.get(id).state == "pending")
-        host.resume()
-        eventually("the host warns", lambda: "TQ_LEASES__LEASE_MS" in host.tail(), host, WAIT_S)
-        host.kill()

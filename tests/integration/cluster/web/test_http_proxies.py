@@ -107,6 +107,8 @@ def check_web_ui(site: ProxiedSite, sandbox: Sandbox, *, forwards_address: bool 
     audit = site.request("GET", "/api/v1/audit", Authorization=f"Bearer {key}").json["items"]
     assert (audit[0]["what"], audit[0]["facts"]["paused"]) == ("queue.set", True)
     assert audit[0]["address"].partition(":")[0] == (VISITOR_ADDRESS if forwards_address else "127.0.0.1")
+    # The tests share a broker, and the web UI does not pause a queue twice.
+    assert site.request("POST", "/do/resume_queue", "name=mail", Cookie=cookie).status == 303
 
 
 def documented_config(language: str, backends: tuple[str, str], grpc_port: int) -> str:
