@@ -46,13 +46,13 @@ class Pods:
         self._folder = folder
         self._hosts: dict[str, Host] = {}
 
-    def start(self, *names: str) -> None:
+    def start(self, *names: str, **environ: str) -> None:
         """Start pods on their own hosts, with their previous disks, and wait until they are ready."""
         for name in names:
             disk = self._folder / name
             disk.mkdir(exist_ok=True)
             host = self._network.host(f"{name}.tq", _mounts(self.container, config=self.secret, data=disk))
-            host.process(name, [*EAGER, *_arguments()], _environ(self.container, name)).start()
+            host.process(name, [*EAGER, *_arguments()], _environ(self.container, name) | environ).start()
             self._hosts[name] = host
         for name in names:
             self.eventually(name, lambda name=name: self._is_ready(name))  # type: ignore[misc]
@@ -98,7 +98,7 @@ def test_pods_form_cluster_run_task_and_scale(tmp_path: Path) -> None:
     votes = dict.fromkeys(PODS, "votes")
     with Network(tmp_path) as network:
         pods = Pods(network, tmp_path)
-        pods.start(*PODS)
+        pods.start(*PODS, TQ_CLUSTER__BOOTSTRAP="true")  # From the ConfigMap for the first start.
         pods.eventually("tq-0", lambda: pods.ask("") != 0)  # The web process starts independently of the probes.
         for key, status in (("", 401), ((pods.secret / "admin.key").read_text().strip(), 200)):
             assert pods.ask(key) == status
