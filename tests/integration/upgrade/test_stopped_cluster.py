@@ -24,6 +24,7 @@ import os, signal, sys
 from tq.broker.leader.leadership import Leadership
 from tq.broker.leader.proposer import Proposer
 from tq.cli.main import main
+from tq.raft.node import Node
 
 def die(*_arguments):
     os.kill(os.getpid(), signal.SIGKILL)
@@ -36,6 +37,10 @@ def die_once_synced(proposer, before_turn=Proposer.before_turn):
     if proposer.statistics().entries:
         node.send = lambda _peer, _message: None
     return has_rejected
+
+# On a busy machine, this node would otherwise give up the leadership while it applies its backlog.
+assert Node._hand_over
+Node._hand_over = lambda _node, _now_s: None
 
 if os.environ["DIE_WHEN"] == "synced":
     Proposer.before_turn = die_once_synced
