@@ -1,6 +1,7 @@
 """A lazy class behaves like a frozen attrs class, whichever of its features is used first."""
 
 import copy
+import gc
 import inspect
 
 import attrs
@@ -73,3 +74,25 @@ def test_lazy_class_behaves_like_a_frozen_class(use):
 def test_field_that_an_older_pickle_lacks_is_not_its_declaration():
     point = object.__new__(declare(lazy_frozen))
     assert (point.y, point.hidden) == (2, None)
+
+
+def test_class_survives_a_garbage_collection_during_its_first_use():
+    pending = []
+
+    class Collecting(type):
+        def __setattr__(cls, name, value):
+            super().__setattr__(name, value)
+            if cls in pending:
+                pending.clear()
+                gc.collect()
+
+    class Base(metaclass=Collecting):
+        pass
+
+    @lazy_frozen
+    class Point(Base):
+        x: int
+
+    pending.append(Point)
+    assert Point(1) == Point(1)
+    assert not pending
