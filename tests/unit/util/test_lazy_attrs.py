@@ -90,9 +90,9 @@ def test_class_survives_a_garbage_collection_during_its_first_use():
         pass
 
     @lazy_frozen
-    class Point(Base):
-        x: int
+    class Empty(Base):  # The slot of a field would keep attrs's class alive.
+        pass
 
-    pending.append(Point)
-    assert Point(1) == Point(1)
+    pending.append(Empty)
+    assert Empty() == Empty()
     assert not pending
