@@ -65,6 +65,8 @@ def test_stored_errors_keep_their_readings(archive):
                 assert_replays(error_readers.app, case["history"])
                 (replayed,) = error_readers.runs
                 changes = find_interpreter_changes(name, case)
+                if "e62c233f" not in archive.name:  # Later releases store an error's details, which keep its text.
+                    changes.pop("str of error", None)
                 expected = case["kept"] | {key: text for key, text in changes.items() if text is not None}
                 changed += [(kind, name, key) for key, text in expected.items() if replayed.get(key) != text]
     assert changed == []
