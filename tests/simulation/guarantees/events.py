@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import attrs
+import pytest
 
 from tests.simulation.guarantees.case import FIRST, Case, PermanentError
-from tq import App
+from tq import App, InvalidRequest
 from tq.testing import Cluster
 
 SLOTS = 200
@@ -57,7 +58,13 @@ class Site:
     def retry_dead(self, delay: int = 0) -> None:
         self._cluster.advance(60)
         for case in self._cases:
-            if FIRST in case.handles and case.state(FIRST) == "dead":
+            if FIRST not in case.handles or case.state(FIRST) != "dead":
+                continue
+            if delay and (case.options.expires_in or case.options.deadline):  # That limit ends during the delay.
+                with pytest.raises(InvalidRequest):
+                    case.handles[FIRST].retry(delay=delay)
+                case.handles[FIRST].retry()
+            else:
                 case.handles[FIRST].retry(delay=delay)
         self._cluster.advance(delay)
 

@@ -76,6 +76,4 @@ def _is_exception(event: str, case: Case) -> bool:
     if event == "silent worker":  # A timeout can use an attempt before tq notices the loss.
         statuses = [handle.status() for handle in case.handles.values()]
         return bool(options.timeout) and any(status.attempt > 1 or status.state == "dead" for status in statuses)
-    if event == "delayed retry":  # The task's own time limit ends before the retry is due.
-        return bool(options.expires_in or options.deadline)
     return False
