@@ -16,7 +16,8 @@ CONSTRAINTS = ROOT / "deploy" / "constraints.txt"
 
 
 def create_environment(folder: Path, python: Path) -> None:
-    run(python, "-m", "venv", "--clear", folder)
+    # Some tests run Python as another user, who cannot follow a link in root's home directory.
+    run(python.resolve(), "-m", "venv", "--clear", folder)
     with tempfile.TemporaryDirectory(prefix="tq-release-") as dist:
         run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", dist)
         options = ("--quiet", "--disable-pip-version-check", "--constraint", CONSTRAINTS)

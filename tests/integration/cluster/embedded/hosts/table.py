@@ -83,7 +83,7 @@ DRAINS, MASTER, REPEATS = Sigterm
 GUNICORN = "gunicorn --workers 2 --timeout 120 --no-control-socket --bind 127.0.0.1:PORT"
 UVICORN = "uvicorn --timeout-worker-healthcheck 120 --port PORT"
 UWSGI = (
-    "uwsgi --home VENV --http-socket 127.0.0.1:PORT --need-app --master --processes 2 "
+    "uwsgi --binary-path VENV/bin/python --http-socket 127.0.0.1:PORT --need-app --master --processes 2 "
     "--lazy-apps --enable-threads --die-on-term"
 )
 ASGI = "asgi:application"
