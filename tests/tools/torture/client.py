@@ -27,8 +27,13 @@ RECENT = 500
 
 
 class Submitter:
-    def __init__(self, client: Client, recorder: Recorder, rng: random.Random, begun_s: float) -> None:
-        """Create a client workload. Tasks created before the Unix time ``begun_s`` belong to earlier rounds."""
+    def __init__(
+        self, client: Client, recorder: Recorder, rng: random.Random, begun_s: float, *, is_mixed: bool
+    ) -> None:
+        """Create a client workload. Tasks created before the Unix time ``begun_s`` belong to earlier rounds.
+
+        ``is_mixed`` means that a broker runs the previous release. A campaign would then wait for its upgrade.
+        """
         self._begun_s = begun_s
         self._client = client
         self._recorder = recorder
@@ -57,7 +62,7 @@ class Submitter:
             customer.answer: 5,
             customer.cancel: 1,
             customer.submit_documents: 2,
-            customer.start_campaign: 1,
+            customer.start_campaign: 0 if is_mixed else 1,
         }
 
     def run_once(self) -> None:
@@ -231,12 +236,12 @@ def main() -> None:
     parser.add_argument("--by", required=True)
     parser.add_argument("--seed", type=int, required=True)
     parser.add_argument("--begun", type=float, required=True)
+    parser.add_argument("--mixed", action="store_true")
     options = parser.parse_args()
     by = f"{options.by}-{time.monotonic_ns()}"  # A restarted process is a different writer.
     with Client(options.brokers) as client, orders.app.use(client):
-        submitter = Submitter(
-            client, Recorder(options.history, by), random.Random(f"{options.seed}-{by}"), options.begun
-        )
+        rng = random.Random(f"{options.seed}-{by}")
+        submitter = Submitter(client, Recorder(options.history, by), rng, options.begun, is_mixed=options.mixed)
         while not (options.history / work.STOP).exists():
             submitter.run_once()
 

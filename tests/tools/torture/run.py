@@ -296,8 +296,8 @@ class _Round:
         return self._group.addresses_for(number + 2 * self._report.rounds)
 
     def _clients(self) -> list[Process]:
-        begun = ("--begun", str(time.time()))
-        return [self._python("client", f"{self._name}-client-{n}", 100 + n, *begun) for n in range(CLIENTS)]
+        options = ["--begun", str(time.time()), *(["--mixed"] if self._group.outdated else [])]
+        return [self._python("client", f"{self._name}-client-{n}", 100 + n, *options) for n in range(CLIENTS)]
 
     def _python(self, module: str, name: str, number: int, *more: str) -> Process:
         argv = [sys.executable, "-m", f"tests.tools.torture.{module}", "--brokers", self._addresses(number)]
