@@ -83,11 +83,13 @@ def check_compensations(journal: Journal, has_completed: bool, generations: int)
 
 
 def check_log(journal: Journal, setup: Setup) -> Iterator[str]:
-    """Check that a completed task has stored each line once. Only an interrupted run can lose or repeat a line."""
+    """Check that a completed task has stored each line once, unless a run was interrupted or really repeated."""
     [(lines,)] = journal.read("log")
     expected = [*(f"begin-{generation + 1}" for generation in range(setup.generations)), "end"]
     is_interrupted = setup.crashes or setup.interruptions or setup.bug or setup.resolution
-    if (lines[-1:] != ["end"] or lines != sorted(lines)) if is_interrupted else lines != expected:
+    # A plain task logs in each run, and one with an unchecked history runs again after each wait.
+    may_differ = is_interrupted or not setup.is_checked
+    if (lines[-1:] != ["end"] or lines != sorted(lines)) if may_differ else lines != expected:
         yield f"the stored log has {lines}"
 
 
