@@ -1,6 +1,6 @@
 # Three brokers, and the updater that replaces their pods.
 # Replace each `image` with your own, and follow docs/operations/kubernetes.md.
-# Generated from deploy/helm/tq by `make manifests` (checksum 736ee9ca0079b4cc).
+# Generated from deploy/helm/tq by `make manifests` (checksum d03d81e9a70f903e).
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -1,6 +1,6 @@
 # A pod for running `tq restore` on the volume of tq-0 while all brokers are stopped.
 # Replace each `image` with your own, and follow docs/operations/kubernetes.md.
-# Generated from deploy/helm/tq by `make manifests` (checksum 0459bbe4c5e62c81).
+# Generated from deploy/helm/tq by `make manifests` (checksum cb48a5cec48e6886).
 ---
 apiVersion: v1
 kind: Pod

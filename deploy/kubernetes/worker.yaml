@@ -1,6 +1,6 @@
 # The workers for one app.
 # Replace each `image` with your own, and follow docs/operations/kubernetes.md.
-# Generated from deploy/helm/tq by `make manifests` (checksum 9177caab64d40566).
+# Generated from deploy/helm/tq by `make manifests` (checksum 7ca1edf39f6c7d32).
 ---
 apiVersion: apps/v1
 kind: Deployment

@@ -62,7 +62,10 @@ def ship(order: str, receipt: Receipt) -> None:
 
 @app.task
 def sell(order: str) -> str:
-    """Store a typed result, a caught error, a timer and a child's result, then wait for an approval."""
+    """Store a typed result, a caught error, a timer and a child's result, then wait for an approval.
+
+    The archives up to 0.14.0 have unchecked histories of this task. A plain task can no longer begin one.
+    """
     receipt = charge(order, 4200)
     try:
         reserve(order)

@@ -20,18 +20,16 @@ WAIT_S = 60.0
 ORDERS = ("approved", "cancelled")
 
 
-def suspend_orders(sandbox: Sandbox, brokers: str, code: Path | None, task: str = "sell") -> None:
+def suspend_orders(sandbox: Sandbox, brokers: str, code: Path | None) -> None:
     """Run the orders until they are suspended. ``code`` is a release's directory, or None for the current code."""
     worker = _start_worker(sandbox, brokers, code)
     for order in ORDERS:
-        _run(f"{task}.options(tags=[{order!r}]).submit({order!r})", brokers, code)
+        _run(f"sell_checked.options(tags=[{order!r}]).submit({order!r})", brokers, code)
     with Client(brokers) as client:
 
         def are_suspended() -> bool:
-            promises = client.list(type="approved", state="waiting").tasks
-            return (
-                len(promises) == len(client.list(type=f"durable_orders.{task}", state="waiting").tasks) == len(ORDERS)
-            )
+            types = ("approved", "durable_orders.sell_checked")
+            return all(len(client.list(type=type, state="waiting").tasks) == len(ORDERS) for type in types)
 
         eventually("the orders are suspended", are_suspended, worker, WAIT_S)
     assert worker.stop() == 0, worker.tail()

@@ -30,5 +30,5 @@ def test_suspended_tasks_resume(sandbox, old, before, after):
 def test_old_worker_resumes_the_histories_of_a_new_one(sandbox, old):
     broker = sandbox.broker(SETTINGS | NO_WEB_UI)
     broker.start_ready()
-    suspend_orders(sandbox, broker.address, None, task="sell_checked")
+    suspend_orders(sandbox, broker.address, None)
     finish_orders(sandbox, broker.address, old.code)

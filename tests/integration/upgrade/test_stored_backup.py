@@ -57,6 +57,7 @@ TASKS |= dict.fromkeys(
         "1df5c976",
         "9126c00b",
         "d34b43fe",
+        "022c2891",
     ],
     TASKS["98f96599"],
 )

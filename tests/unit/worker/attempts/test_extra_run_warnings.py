@@ -9,7 +9,7 @@ import pytest
 
 from tq import App, Retry, Unique, step
 from tq.statemachine import format_version
-from tq.statemachine.log_formats import OVERRUNS_FORMAT
+from tq.statemachine.log_formats import FORMAT, OVERRUNS_FORMAT
 from tq.testing import memory_broker
 from tq.worker.attempts.warnings import OVERLAP_EVENT, OVERRUN_EVENT
 
@@ -42,7 +42,7 @@ def test_overrun_with_a_key_is_reported(time_limit, key):
     assert (warning["type"], warning["holds"]) == ("write", [key])
 
 
-@pytest.mark.parametrize("newest_format", [OVERRUNS_FORMAT - 1, OVERRUNS_FORMAT])
+@pytest.mark.parametrize("newest_format", [OVERRUNS_FORMAT - 1, FORMAT])
 def test_warning_matches_what_the_log_format_does_with_the_key(monkeypatch, newest_format):
     monkeypatch.setattr(format_version, "FORMATS", range(1, newest_format + 1))
     app, events = App(), []
@@ -58,7 +58,7 @@ def test_warning_matches_what_the_log_format_does_with_the_key(monkeypatch, newe
         write.options(order_key="page").submit_many([(), ()])
         broker.advance(20)
         warnings = [name for name, _fields in worker.log_events if name in (OVERLAP_EVENT, OVERRUN_EVENT)]
-    kept = newest_format == OVERRUNS_FORMAT
+    kept = newest_format >= OVERRUNS_FORMAT
     assert (events[1], warnings) == (("end", [OVERRUN_EVENT]) if kept else ("start", [OVERLAP_EVENT]))
 
 
