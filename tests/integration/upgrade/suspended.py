@@ -29,7 +29,7 @@ def suspend_orders(sandbox: Sandbox, brokers: str, code: Path | None) -> None:
 
         def are_suspended() -> bool:
             types = ("approved", "durable_orders.sell_checked")
-            return all(len(client.list(type=type, state="waiting").tasks) == len(ORDERS) for type in types)
+            return all(len(client.list(type=name, state="waiting").tasks) == len(ORDERS) for name in types)
 
         eventually("the orders are suspended", are_suspended, worker, WAIT_S)
     assert worker.stop() == 0, worker.tail()
