@@ -69,6 +69,17 @@ class LostWorker(TypedDict):
     running: int  # The number of tasks that it held.
 
 
+class OutboxReport(TypedDict):
+    """A relay's latest measurement of a transactional outbox that has rows."""
+
+    database: str
+    waiting: int
+    oldest_ms: int  # The age of the oldest waiting row, at the time of the report.
+    rejected: int
+    is_foreign: bool  # Whether rows wait because the database remembers another cluster at the relay's addresses.
+    age_ms: int  # The age of the report.
+
+
 WarningLevel = Literal["urgent", "warning", "note"]
 """How serious a node's warning is. A note can also appear when nothing is wrong."""
 
@@ -200,6 +211,7 @@ class NodeStatus(TypedDict, total=False):
     listed: list[str]  # The IDs in the node's ``cluster.peers``.
     newcomers: list[JoiningNode] | None
     lost_workers: list[LostWorker]  # Only between nodes. The leader's list becomes that of the cluster.
+    outboxes: list[OutboxReport]  # Likewise.
     catch_up_targets: dict[str, int]  # The log index that each lagging follower of this leader must reach.
     copies: dict[str, CatchUpProgress]  # Only between nodes. Each value becomes that follower's ``copy``.
 
@@ -231,6 +243,7 @@ class ClusterStatus(TypedDict):
     # The settings that limit how many tasks are kept. A cluster that is forming omits them.
     retention: NotRequired[dict[str, int]]
     lost_workers: NotRequired[list[LostWorker]]  # Absent if there are none, and for a restricted API key.
+    outboxes: NotRequired[list[OutboxReport]]  # Likewise.
 
 
 class HistogramValues(TypedDict):

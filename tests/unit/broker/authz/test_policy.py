@@ -120,6 +120,7 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.Limits: [(), ("salaries",)],
     m.Declarations: [(["work"], ["salaries"])],
     m.Hooks: [(), ("work",)],
+    m.ReportOutbox: [("shop", 1, 2, 3, False)],
     m.OfferLimit: [("salaries", "rate", "5/s")],
     m.ChangeLimit: [("salaries", "resume")],
     m.AcquireLimits: [(SESSION, HIDDEN, 1, 2, [[name, None, 1]]) for name in ("mail", "salaries")],
