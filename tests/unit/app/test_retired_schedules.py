@@ -171,6 +171,18 @@ def test_retirement_is_shown_and_can_be_reverted(cluster):
     assert cluster.runs_in(1) == ["old"]
 
 
+@pytest.mark.parametrize(("count", "note_count"), [(3, 3), (4, 1), (30, 1)])
+def test_doctor_reports_many_retired_schedules_in_one_note(cluster, count, note_count):
+    app = cluster.build(None)
+    for number in range(count):
+        app.cron("@yearly", name=f"old-{number}")(app.tasks["bill"])
+    old = cluster.broker.worker(app)
+    cluster.broker.advance(120)
+    replace(cluster, [old], None)
+    assert len(cluster.list_retired()) == count
+    assert [row["about"] for row in cluster.tq("doctor")["findings"]].count("schedule") == note_count
+
+
 @pytest.mark.parametrize(("overlap", "peak"), [("skip", 1), ("queue", 1), ("cancel", 1), ("allow", 2)])
 def test_recreated_schedule_knows_its_unfinished_run(cluster, overlap, peak):
     app, counts, client = App(), [0], cluster.broker.client
