@@ -42,6 +42,7 @@ _ENVIRONMENTAL = (
     "could not close the session",
     "slow to import",
     "blocking the event loop",
+    "event loop is not responding",
     "schedule missed runs",
     "schedule skipped a run",
 )

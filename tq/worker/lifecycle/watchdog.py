@@ -49,6 +49,7 @@ HINT: Final = (
     "replace blocking calls with awaited ones (trio.sleep, asyncio.sleep, handle.aresult), or define the handler with "
     "`def` so that it runs in a thread"
 )
+NO_HANDLER_HINT: Final = "the machine may be overloaded, or a library may be blocking the loop"
 Post = Callable[[Callable[[], None]], object]
 """Schedules a function on the loop. It is safe to call from any thread."""
 
@@ -184,10 +185,11 @@ class Watchdog(threading.Thread):
         loop.blocked_ms += elapsed_ms
         if before_ms < BLOCKED_WARNING_MS <= loop.blocked_ms:
             blocker = describe_blocker(loop.thread_id)
+            event = "handler is blocking the event loop"
+            if blocker.keys() == {"hint"}:  # The thread is running neither an attempt nor the application's code.
+                event, blocker = "event loop is not responding", {"hint": NO_HANDLER_HINT}
             # The log may be what blocks the loop, for example if nothing reads standard error.
-            run_with_time_limit(
-                lambda: self._log.warning("handler is blocking the event loop", loop=loop.name, **blocker)
-            )
+            run_with_time_limit(lambda: self._log.warning(event, loop=loop.name, **blocker))
         if before_ms < BLOCKED_UNHEALTHY_MS <= loop.blocked_ms:
             self._on_status_change()
 

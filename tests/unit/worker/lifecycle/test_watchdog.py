@@ -61,6 +61,19 @@ def test_blocked_loop_is_logged_once_and_on_recovery() -> None:
         assert logs[-1]["event"] == "event loop is no longer blocked"
 
 
+def test_loop_that_runs_no_application_code_is_not_blamed_on_a_handler() -> None:
+    rig, release = Rig(), threading.Event()
+    thread = threading.Thread(target=release.wait)
+    thread.start()
+    rig.watch.loops[0].thread_id = thread.ident or 0
+    with structlog.testing.capture_logs() as logs:
+        while not logs:
+            rig.after(BLOCKED_WARNING_MS)
+    release.set()
+    thread.join()
+    assert [entry["event"] for entry in logs] == ["event loop is not responding"]
+
+
 def test_loop_without_coroutines_is_pinged_only_after_startup() -> None:
     rig = Rig()
     rig.is_busy = False
