@@ -20,6 +20,7 @@ HELLO_RID: Final = 0
 UNUSED_CLAIM_SEQ: Final = (1 << 63) - 1
 NODES: Final = "nodes"  # a client feature: the client accepts the NODES message
 MOVES: Final = "moves"  # a client feature: the client accepts the FORWARDED message, and may move to the leader
+RECEIVING: Final = "receiving"  # a client feature: the client accepts the RECEIVING message
 LEADER: Final = "leader"  # a broker feature: this node is the leader, and has room for clients that move to it
 ALONE: Final = "alone"  # a broker feature: this node is the only voter
 REMOVED: Final = "removed"  # a broker feature: this node was removed from its cluster and rejects every request
@@ -109,7 +110,14 @@ class Liveness(enum.Enum):
 
 
 class Keepalive:
-    """Detects an unresponsive broker, by pinging it after a period of silence and timing the response."""
+    """Detects an unresponsive broker, by pinging it after a period of silence and timing the response.
+
+    A connection is alive while its bytes move. Any received bytes end the silence, even if they complete no message. A
+    ping would wait behind a large request, so the broker itself reports that such a request is arriving (RECEIVING).
+
+    Watching the socket's output drain was rejected. A kernel or a proxy accepts megabytes immediately and sends them
+    for minutes, and the kernel of a frozen broker keeps acknowledging bytes.
+    """
 
     def __init__(self, ping_after_ms: int) -> None:
         """``ping_after_ms`` is how long a broker that owes a reply may stay silent before it is pinged."""
@@ -121,14 +129,42 @@ class Keepalive:
         # Whether the pending request is the first after a long idle time. A NAT or load balancer may have dropped the
         # connection meanwhile, so the timeouts are shorter.
         self.is_after_long_idle = False
+        # The total time during which a message was partly transferred, in either direction. Requests do not age then.
+        self.transfer_ms = 0
+        self._transferred_at_ms: int | None = None  # The end of the latest period in `transfer_ms`.
+        self._partial_since_ms: int | None = None  # When data last arrived, if it ended inside a message.
 
     def on_received(self, now_ms: int) -> None:
         """Record that data arrived or that the connection was opened."""
+        if self._partial_since_ms is not None:
+            self.on_transfer(now_ms - self._partial_since_ms, now_ms)
+            self._partial_since_ms = None
         self.silent_since_ms = now_ms
         self.ping_sent_ms = None
         self.is_after_long_idle = False
         if now_ms >= self._patient_until_ms:
             self.ping_after_ms = self.initial_ping_after_ms
+
+    def on_partial_message(self, now_ms: int) -> None:
+        """Record that data arrived and ended inside a message."""
+        self.on_received(now_ms)
+        self._partial_since_ms = now_ms
+
+    def on_transfer(self, elapsed_ms: int, now_ms: int) -> None:
+        """Record that a message was partly transferred during the last ``elapsed_ms``."""
+        if self._transferred_at_ms is not None:  # An upload and a download can overlap.
+            elapsed_ms = min(elapsed_ms, now_ms - self._transferred_at_ms)
+        self.transfer_ms += elapsed_ms
+        if now_ms < self._patient_until_ms:  # A congested link may stall this transfer as it did the previous one.
+            self._patient_until_ms += elapsed_ms
+        self._transferred_at_ms = now_ms
+
+    def on_disconnected(self) -> None:
+        self._partial_since_ms = None
+
+    def has_transferred_since(self, since_ms: int) -> bool:
+        """Return whether a partly transferred message has advanced since this time. This method is thread-safe."""
+        return self._transferred_at_ms is not None and self._transferred_at_ms >= since_ms
 
     def on_abandoned(self, now_ms: int) -> None:
         """Tolerate twice the silence for a while. The broker may only be busy, and each resend adds to its load."""

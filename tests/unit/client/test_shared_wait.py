@@ -94,3 +94,29 @@ def test_shared_request_does_not_outlast_its_waits_in_an_outage(rig):
         rig.core.give_up(each)
     rig.step()
     assert not rig.core.has_pending_work
+
+
+def test_thousands_of_due_waits_neither_delay_another_call_nor_starve(rig):
+    calls = [wait(rig, number) for number in range(3_000)]
+    exchange(rig)
+    rig.clock.advance_ms(15_000)
+    polls = exchange(rig)
+    rig.core.start(lambda rid: m.SubmitTask(rid, [b"task"]), None)
+    assert [type(request) for request in rig.read()] == [m.SubmitTask]
+
+    rig.core.give_up(calls[-1])
+    while polls:
+        rig.reply(*[m.WaitReply(poll.rid, 5, False, row(0)[1]) for poll in polls])
+        polls = exchange(rig)
+    assert all(call.reply is not None for call in calls[:-1])
+
+
+def test_due_waits_survive_a_lost_connection_and_fail_when_the_client_closes(rig):
+    calls = [wait(rig, number) for number in range(500)]
+    exchange(rig)
+    rig.clock.advance_ms(15_000)
+    exchange(rig)
+    rig.core.on_connection_lost("reset")
+    rig.connect()
+    rig.core.close()
+    assert all(call.error is not None for call in calls)

@@ -223,6 +223,7 @@ class OneRead:
     """A connection that delivers these messages in one read, and then nothing."""
 
     address = "127.0.0.1:1"
+    has_partial_message = False
 
     def __init__(self, messages: list[m.Message]) -> None:
         self._messages = messages

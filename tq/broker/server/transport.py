@@ -74,10 +74,13 @@ class SocketTransport:
 
     # ---- async I/O -------------------------------------------------------------------------------------
 
-    async def receive(self, size: int, limiter: TurnLimiter | None = None) -> bytes:
+    async def receive(
+        self, size: int, limiter: TurnLimiter | None = None, on_partial_record: Callable[[], None] | None = None
+    ) -> bytes:
         """Wait for data and return up to ``size`` bytes, or no bytes at the end of the stream. Raises OSError.
 
-        ``limiter`` limits the reads per turn of the event loop.
+        ``limiter`` limits the reads per turn of the event loop. ``on_partial_record`` is called when only part of a TLS
+        record has arrived.
         """
         while True:
             await trio.lowlevel.wait_readable(self.socket)
@@ -86,7 +89,8 @@ class SocketTransport:
             try:
                 return self.recv(size)
             except BlockingIOError:
-                continue  # Only part of a TLS record has arrived.
+                if on_partial_record is not None:
+                    on_partial_record()
 
     async def send_all(self, data: bytes | memoryview) -> None:
         """Send all of ``data``, waiting whenever the socket is full. Raises OSError."""

@@ -137,8 +137,11 @@ class AsyncRunner(ABC):
 
     async def _perform(self, effect: Effect, started_calls: list[Call]) -> Any:
         match effect:
-            case SendRequest(make_request, deadline_ms):
-                return await self._await_reply(self._start_call(make_request, deadline_ms))
+            case SendRequest(make_request, deadline_ms, latest_ms):
+                call = self._start_call(make_request, deadline_ms)
+                if latest_ms:
+                    self._allow_postponement(call, latest_ms)
+                return await self._await_reply(call)
             case StartRequest(make_request, deadline_ms):
                 started_calls.append(self._start_call(make_request, deadline_ms))
                 return started_calls[-1]
@@ -148,6 +151,9 @@ class AsyncRunner(ABC):
                 return await self._open_subscription(subscription, deadline_ms)
             case Pause(wait_ms):
                 return await self._pause(wait_ms)
+
+    def _allow_postponement(self, call: Call, latest_ms: int) -> None:  # noqa: B027  # Simulated links are not slow.
+        """Let transfers of large messages postpone a call's deadline up to ``latest_ms``."""
 
     async def _open_subscription(self, subscription: Subscription, deadline_ms: int) -> None:
         call = self.subscribe(subscription, deadline_ms)

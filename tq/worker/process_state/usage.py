@@ -91,7 +91,7 @@ class UsageReporter:
         running although their attempts have ended. ``draining`` is present only while draining. If the worker is killed
         then, the broker releases its tasks without counting a crash. ``blocked_ms`` and ``blocked_loop`` are present
         only while an event loop is blocked. An embedded worker adds ``embedded``, and ``stuck_slots``, which counts the
-        stuck handlers that have no spare thread.
+        stuck handlers that have no spare thread. ``delayed_claim`` renews the leases of grants that are still arriving.
         """
         cpu, rss = self._measure()
         statistics = self._core.statistics
@@ -101,6 +101,7 @@ class UsageReporter:
         loop, is_embedded = self._get_unhealthy_loop(), self._core.settings.is_embedded
         return {
             **({"draining": 1} if is_draining else {}),
+            **({} if (seq := self._core.delayed_claim) is None else {"delayed_claim": seq}),
             **({} if loop is None else {"blocked_ms": loop.blocked_ms, "blocked_loop": loop.name}),
             **({"embedded": 1, "stuck_slots": self._core.attempts.count_stuck_slots()} if is_embedded else {}),
             **self._leak_monitor.measure(),

@@ -4,6 +4,9 @@ A follower answers pings itself, but forwards the other requests to the leader. 
 notices nothing, and a worker would wait forever for its only claim. The worker therefore reconnects when a request is
 overdue, which resends every unanswered request.
 
+The times in this module come from a clock that stops while a message is partly transferred, because a request or its
+response may be that message or wait behind it.
+
 The requests in flight are sampled, so sending one costs nothing. An idle worker is sampled when it pings the broker, so
 a deadline can be noticed up to two ping intervals late.
 """
@@ -21,7 +24,7 @@ SAMPLE_MS: Final = 1_000
 
 
 class RequestDeadlines:
-    """The ages of the requests in flight. Call ``has_overdue`` from the monotonic time ``next_sample_ms`` on."""
+    """The ages of the requests in flight. Call ``has_overdue`` from the time ``next_sample_ms`` on."""
 
     def __init__(self, now_ms: int) -> None:
         self.next_sample_ms = now_ms

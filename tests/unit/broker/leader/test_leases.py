@@ -324,3 +324,15 @@ def test_extension_does_not_keep_a_lease_that_heartbeats_omit(rig):
         rig.leases.extend_if_silent(A)
         rig.leases.heartbeat(A, [])
     assert rig.due() == [11]
+
+
+@pytest.mark.parametrize(("delayed_claim", "expired"), [(None, [1, 2, 3]), (8, [1, 2, 3]), (7, [1])])
+def test_heartbeat_renews_only_the_grants_of_the_delayed_claim(delayed_claim: int | None, expired: list[int]) -> None:
+    rig = Rig()
+    rig.leases.add_leases(A, 1, [T1, T2, T3])
+    worker = rig.leases.sessions[A]
+    worker.last_grants, worker.stats = (7, [2, 3]), {"delayed_claim": delayed_claim}
+    rig.advance_ms(LEASE_MS - 500)
+    rig.leases.renew_undelivered(A)
+    rig.advance_ms(1_000)
+    assert rig.due() == expired

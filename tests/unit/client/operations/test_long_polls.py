@@ -2,19 +2,19 @@
 
 import pytest
 
+from tests.unit.client.rig import CoreRig
 from tq.client.operations.base import BaseOperations
 from tq.errors import BrokerUnavailable
 from tq.protocol import messages as m
-from tq.sim.clock import VirtualClock
-from tq.sim.random import SeededRandom
 
 TIMEOUT_MS, WAIT_MS = 5_000, 30_000
 
 
 def start_poll(late_ms):
     """Return a poll whose first request has been unanswered until ``late_ms`` after its deadline."""
-    clock = VirtualClock()
-    operations = BaseOperations(None, clock, SeededRandom(1), TIMEOUT_MS)
+    rig = CoreRig()
+    clock = rig.clock
+    operations = BaseOperations(rig.core, clock, rig.random, TIMEOUT_MS)
     deadline_ms = operations.deadline_ms(None) + WAIT_MS
     poll = operations.long_poll(
         lambda rid: m.PollMessages(rid, b"s" * 16, [], 0, WAIT_MS), m.PollMessagesReply, deadline_ms

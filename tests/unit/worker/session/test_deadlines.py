@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.worker.rig import CoreRig, create_grant, only_message
 from tq.attempt.requests import AppendSteps, Checkpoint
-from tq.limits import CLAIM_WAIT_MS_MAX
+from tq.limits import CLAIM_WAIT_MS_MAX, FRAME_BYTES_MAX
 from tq.model.enums import COMPLETE
 from tq.model.manifest import Manifest
 from tq.protocol import messages as m
@@ -101,3 +101,68 @@ def test_stall_of_the_worker_does_not_count() -> None:
     rig.clock.advance_ms(600_000)
     rig.step()
     assert not rig.core.should_reconnect
+
+
+# ---- Slow links ----
+
+STEP_MS = 200
+
+
+def upload_part(rig: CoreRig) -> None:
+    rig.core.on_message(m.Receiving(STEP_MS))
+
+
+def download_part(rig: CoreRig) -> None:
+    rig.core.on_partial_message()
+
+
+def move_both_ways(rig: CoreRig) -> None:
+    upload_part(rig)
+    download_part(rig)
+
+
+def transfer(rig: CoreRig, move, mbit_per_s: int) -> None:
+    """Advance time for as long as the largest message takes."""
+    for _ in range(FRAME_BYTES_MAX // (mbit_per_s * 125 * STEP_MS)):
+        rig.advance(STEP_MS)
+        move(rig)
+        assert not rig.core.should_reconnect
+
+
+@pytest.mark.parametrize("mbit_per_s", [1, 10, 100])
+@pytest.mark.parametrize("move", [upload_part, download_part, move_both_ways])
+@pytest.mark.parametrize(("send", "wait_ms"), [(CoreRig.open, CLAIM_WAIT_MS_MAX), (send_outcome, 0), (send_step, 0)])
+def test_request_stops_ageing_only_during_a_transfer(send, wait_ms: int, move, mbit_per_s: int) -> None:
+    rig = CoreRig(concurrency=1, prefetch_max=0, has_others=True)
+    send(rig)
+    transfer(rig, move, mbit_per_s)
+    rig.core.on_message(m.PingReply(0, 1))
+    elapsed_ms = answer_only_pings(rig, 120_000)
+    assert elapsed_ms is not None
+    assert wait_ms + MARGIN_MS - 2 * STEP_MS <= elapsed_ms <= wait_ms + MARGIN_MS + 2_000
+    assert rig.events()[-1] == OVERDUE_EVENT
+
+
+@pytest.mark.parametrize("move", [upload_part, download_part])
+def test_stalled_transfer_is_left_quickly_and_its_repeat_gets_longer(move) -> None:
+    rig = CoreRig(has_others=True)
+    rig.open()
+    for silence_ms in (3_000, 6_000):
+        transfer(rig, move, 1)
+        for _ in range(silence_ms // STEP_MS):
+            assert not rig.core.should_reconnect
+            rig.advance(STEP_MS)
+        assert rig.core.should_reconnect
+        rig.core.on_disconnected()
+        rig.connect()
+
+
+def test_heartbeats_report_a_claim_only_while_a_transfer_may_delay_it() -> None:
+    rig = CoreRig()
+    claim = rig.open()
+    assert rig.core.delayed_claim is None
+    transfer(rig, download_part, 10)
+    assert rig.core.delayed_claim == claim.seq
+    rig.core.on_message(m.PingReply(0, 1))
+    answer_only_pings(rig, 20_000)
+    assert rig.core.delayed_claim is None
