@@ -1,7 +1,9 @@
 """Lets coroutines on trio or asyncio send an app's requests.
 
 Inside ``async with app:``, requests use the ``AsyncClient`` of that event loop. Elsewhere, for example in a task that
-submits more work, each request runs the blocking client in its own thread, which costs about 0.1 ms.
+submits more work, they use the blocking client's connection. Reads and waits then run on the event loop, so any number
+of them need no thread. Each other request runs in its own thread, which costs about 0.1 ms, because it may use the
+application's database.
 
 These threads do not count against anyio's default limit of 40, which other code needs. If the caller is cancelled, its
 thread is abandoned and exits within a second. A task can start thousands of children concurrently, so its short
@@ -28,6 +30,24 @@ REQUEST_THREADS_MAX: Final = 32  # Per event loop of a worker, where one task ma
 SHORT_METHODS: Final = SUBMIT_METHODS | {
     method.__name__ for method in (Client.get, Client.states, Client.group_members, Client.retry, Client._read_finished)
 }
+READ_METHODS: Final = frozenset(
+    method.__name__
+    for method in (
+        Client.wait,
+        Client._wait_any,
+        Client.task_values,
+        Client.streamed,
+        Client.get,
+        Client._get_many,
+        Client.states,
+        Client._read_finished,
+        Client.group,
+        Client.group_members,
+        Client.workflow,
+        Client.explain,
+        Client.queues,
+    )
+)
 HOOKED_METHODS: Final = SUBMIT_METHODS | {Client.signal.__name__}  # These can call `before_submit`.
 
 
@@ -78,7 +98,7 @@ async def call_inline[T](function: Callable[[], T]) -> T:
 async def call_in_thread[T](function: Callable[[], T], *, is_short: bool = False) -> T:
     """Call a blocking client's method in a thread, which stops waiting if the coroutine is cancelled.
 
-    Only the short requests of tasks share ``REQUEST_THREADS_MAX``. Other calls, such as long waits, are not limited.
+    Only the short requests of tasks share ``REQUEST_THREADS_MAX``. Other calls are not limited.
     """
     import anyio
     import anyio.to_thread

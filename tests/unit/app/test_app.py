@@ -348,8 +348,8 @@ def test_payloads_from_other_clients(app: App, worker: Worker) -> None:
     assert failed(second)[2]
 
 
-def test_async_client_requires_async_with(app: App) -> None:
-    with pytest.raises(InvalidState, match="async with app:"):
+def test_async_client_does_not_bypass_a_replaced_client(app: App) -> None:
+    with app.use(object()), pytest.raises(InvalidState):
         _ = app.async_client
 
 

@@ -1,4 +1,4 @@
-"""Requests from coroutines on trio and asyncio use the loop's own client, or a thread if there is none."""
+"""Requests from coroutines on trio and asyncio use the loop's own client, or else the blocking client's connection."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import pytest
 from tests.support.blocking_waits import ablock_for, block_for
 from tests.unit.app.rig import Worker
 from tests.unit.client.fake_broker import FakeBroker
-from tq import App, TaskFailed, WaitTimeout
+from tq import App, BrokerUnavailable, TaskFailed, WaitTimeout
 from tq.client.async_client import AsyncClient
 from tq.client.io import sync_driver
 from tq.errors import InvalidState
@@ -61,11 +61,11 @@ def test_submit_and_wait_from_a_coroutine(app: App, worker: Worker, backend: str
             await broken.aresult(5)
 
     async def opened() -> None:
+        outside = app.async_client
         async with app:
-            assert isinstance(app.async_client, AsyncClient)
+            assert app.async_client is not outside
             await run_all()
-        with pytest.raises(InvalidState):
-            _ = app.async_client
+        assert app.async_client is outside
 
     run(backend, opened if is_open else run_all)
 
@@ -105,9 +105,9 @@ def test_blocks_of_two_coroutines_can_overlap(app: App, backend: str) -> None:
                 for _, until, left in events:  # The first to enter exits first.
                     until.set()
                     await left.wait()
-        with pytest.raises(InvalidState):
-            _ = app.async_client
+        assert app.async_client is outside
 
+    outside = app.async_client
     run(backend, both)
 
 
@@ -173,15 +173,66 @@ def test_cancelled_wait_leaves_no_thread(backend: str, monkeypatch: pytest.Monke
 def test_loop_in_another_thread_does_not_share_the_client(app: App) -> None:
     async def outer() -> None:
         async with app:
-            assert await anyio.to_thread.run_sync(is_open) is False
-
-    def is_open() -> bool:
-        try:
-            return isinstance(app.async_client, AsyncClient)
-        except InvalidState:
-            return False
+            assert await anyio.to_thread.run_sync(lambda: app.async_client) is not app.async_client
 
     run("trio", outer)
+
+
+# ---- Outside `async with app:` -----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_concurrent_waits_need_no_threads(app: App, worker: Worker, backend: str) -> None:
+    handles = app.task(name="t")(double).submit_many([(n,) for n in range(200)])
+    results = {}
+
+    async def wait(n: int) -> None:
+        results[n] = await handles[n].aresult(60)
+
+    async def wait_for_all() -> None:
+        before = set(threading.enumerate())
+        async with anyio.create_task_group() as group:
+            for n in range(len(handles)):
+                group.start_soon(wait, n)
+            await anyio.wait_all_tasks_blocked()
+            assert len(set(threading.enumerate()) - before) < 5
+            await anyio.to_thread.run_sync(worker.run)
+
+    run(backend, wait_for_all)
+    assert results == {n: 2 * n for n in range(200)}
+
+
+def test_async_client_works_in_one_loop_after_another(app: App, worker: Worker) -> None:
+    task, client = app.task(name="t")(double), app.async_client
+    assert isinstance(client, AsyncClient)
+
+    async def use() -> None:
+        handle = await task.options(delay=60).asubmit(1)
+        async with client:
+            assert await client.cancel(handle.id) == "cancelled"
+        await client.close()
+        assert client.last_index == app.client.last_index > 0
+
+    for backend in ("trio", "asyncio", "asyncio"):
+        run(backend, use)
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_wait_ends_at_its_timeout_or_when_the_app_closes(backend: str) -> None:
+    async def wait_until_closed() -> None:
+        with pytest.raises(BrokerUnavailable):
+            await app.handle(bytes(16)).aresult()
+
+    async def wait() -> None:
+        with pytest.raises(BrokerUnavailable):
+            await app.async_client.queues(timeout=0.05)
+        async with anyio.create_task_group() as group:
+            group.start_soon(wait_until_closed)
+            await anyio.wait_all_tasks_blocked()
+            app.close()
+
+    with FakeBroker(lambda request: None) as silent, App(silent.address, timeout=600) as app:
+        run(backend, wait)
 
 
 # ---- Blocking calls ----------------------------------------------------------------------------------
