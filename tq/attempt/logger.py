@@ -12,7 +12,7 @@ from functools import partialmethod
 from typing import Any
 
 from tq.attempt.info import AttemptInfo
-from tq.observability.log_format import escape_entry, safe_repr
+from tq.observability.log_format import indent, safe_repr
 from tq.util.redact import mask_secrets
 
 LOGGER_NAME = "tq.worker"
@@ -55,7 +55,7 @@ class HostLogger:
             below = f"\n{exception.rstrip()}" if exception else ""
             # The event is part of the template, because error trackers group records by it.
             template = f"tq: {event.replace('%', '%%')}%s"
-            logger.log(level, template, mask_secrets(escape_entry(details + below)), exc_info=exc_info)
+            logger.log(level, template, mask_secrets(indent(details + below)), exc_info=exc_info)
 
     debug = partialmethod(_write, logging.DEBUG)
     info = partialmethod(_write, logging.INFO)

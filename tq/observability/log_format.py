@@ -215,7 +215,7 @@ class TextRenderer:
         self._console = structlog.dev.ConsoleRenderer(colors=colours)
 
     def __call__(self, values: Mapping[str, Any]) -> str:
-        """Render the values as one line, with any stack or traceback below it. Control characters are escaped."""
+        """Render the values as one line, with any stack or traceback indented below it. Controls are escaped."""
         error = error_of(values)
         rest = {name: value for name, value in values.items() if name != "exc_info"}
         # The console renderer never gets an exception: with rich installed, it would print each frame's variables.
@@ -226,15 +226,15 @@ class TextRenderer:
         # The console renderer treats these two names specially, so any remaining values under them are renamed.
         for name, value in rename_clashing_keys(rest, ("stack", "exception")).items():
             if name in ("event", "level", "logger", "logger_name", "timestamp"):
-                line[name] = _indent(value if isinstance(value, str) else safe_str(value))
+                line[name] = indent(value if isinstance(value, str) else safe_str(value))
             else:
                 # Other values are rendered and escaped here. `_Verbatim` keeps the console renderer from quoting them
                 # again.
                 is_plain = isinstance(value, str) and value.isprintable()
-                line[_indent(name)] = value if is_plain else _Verbatim(_indent(safe_repr(value)))
+                line[indent(name)] = value if is_plain else _Verbatim(indent(safe_repr(value)))
         # structlog's renderer needs no logger or method name.
         head = self._console(None, "", line)
-        return head + escape_entry("\n" + "\n".join(below)) if below else head
+        return head + indent("\n" + "\n".join(below)) if below else head
 
 
 class _Verbatim:
@@ -247,6 +247,6 @@ class _Verbatim:
         return self._text
 
 
-def _indent(text: str) -> str:
+def indent(text: str) -> str:
     """Escape control characters and indent continuation lines, so that a value cannot imitate a new log entry."""
     return text if text.isprintable() else escape_controls(text).replace("\n", _INDENTED)

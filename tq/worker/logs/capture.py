@@ -3,7 +3,8 @@
 The application's handlers stay in charge. tq adds three things, which only watch them:
 
 1. A record factory, which runs before the handlers. It puts the other two in place, so the application may configure
-   ``logging`` at any time.
+   ``logging`` at any time. A record that is passed to ``Logger.handle`` may not come from the factory, so
+   ``Logger.filter`` does the same for it. Wrapping ``handle`` would add a frame, which handlers take for the caller.
 2. A last filter on each handler, which notes the record as that handler is about to write it.
 3. A last handler, which acts once every other handler has had its chance to redact or drop the record. It joins the
    last logger that already has a handler, because one on an empty root logger would disable ``basicConfig``. For a
@@ -124,6 +125,8 @@ def refresh() -> None:
         return
     if not isinstance(factory := logging.getLogRecordFactory(), _RecordFactory):
         logging.setLogRecordFactory(_RecordFactory(factory))
+    if "filter" not in vars(logging.Logger):
+        logging.Logger.filter = _filter_and_watch  # type: ignore[method-assign, assignment]
     if logging.lastResort is not None and not isinstance(logging.lastResort, _LastHandler):
         logging.lastResort = _LastHandler(None, logging.lastResort)
     output.refresh()
@@ -143,7 +146,9 @@ def handle_foreign(logger: logging.Logger, attributes: dict[str, Any], filters: 
     filterer = logging.Filterer()
     filterer.filters = filters
     if isinstance(passed := filterer.filter(record), logging.LogRecord):
-        handlers = [handler for each in _describe_call(Output(), record).loggers for handler in each.handlers]
+        handlers = [
+            handler for each in _describe_call(Output(), record, record.name).loggers for handler in each.handlers
+        ]
         for handler in handlers or filter(None, [logging.lastResort]):
             if passed.levelno >= handler.level:
                 handler.handle(passed)
@@ -164,6 +169,8 @@ def _select_output() -> None:
         return
     if isinstance(factory := logging.getLogRecordFactory(), _RecordFactory):
         logging.setLogRecordFactory(factory.inner)
+    if vars(logging.Logger).get("filter") is _filter_and_watch:
+        del logging.Logger.filter
     if isinstance(logging.lastResort, _LastHandler):
         logging.lastResort = logging.lastResort.replaced
     for logger in [logging.root, *logging.root.manager.loggerDict.copy().values()]:
@@ -185,18 +192,41 @@ class _RecordFactory:
         output, calls = _State.output, _thread.calls
         # The name is None in `makeLogRecord`. An application's factory may have called an earlier one of these.
         if output and record.name and output.covers(record.name) and not (calls and calls[-1].record() is record):
-            call = _describe_call(output, record)
-            for handler in call.handlers:
-                _watch(handler)
-                output.prepare(handler)
-            if (logger := call.last_logger) is not None:
-                _add_last_handler(logger, call)
-            calls.append(call)
+            _open_call(output, record, record.name)
         return record
 
 
-def _describe_call(output: Output, record: logging.LogRecord) -> LogCall:
-    logger = logging.root if record.name == logging.root.name else logging.root.manager.loggerDict.get(record.name)
+def _filter_and_watch(logger: logging.Logger, record: logging.LogRecord) -> bool | logging.LogRecord:
+    """Apply a logger's filters, and watch a record that the factory has not created for this logger."""
+    call = _find_call(record)
+    passed = logging.Filterer.filter(logger, record)
+    if call is not None and (call.logged is not None or call.loggers[:1] == [logger]):
+        return passed
+    output = _State.output
+    if output and isinstance(passed, logging.LogRecord) and _find_logger(logger.name) is logger:
+        if call is not None and call in _thread.calls:
+            _thread.calls.remove(call)
+        if output.covers(logger.name):
+            _open_call(output, passed, logger.name)
+    return passed
+
+
+def _open_call(output: Output, record: logging.LogRecord, logger_name: str) -> None:
+    call = _describe_call(output, record, logger_name)
+    for handler in call.handlers:
+        _watch(handler)
+        output.prepare(handler)
+    if (logger := call.last_logger) is not None:
+        _add_last_handler(logger, call)
+    _thread.calls.append(call)
+
+
+def _find_logger(name: str) -> object:
+    return logging.root if name == logging.root.name else logging.root.manager.loggerDict.get(name)
+
+
+def _describe_call(output: Output, record: logging.LogRecord, logger_name: str) -> LogCall:
+    logger = _find_logger(logger_name)
     call = LogCall(ref(record), (record.created, record.lineno), [], [], None)
     while isinstance(logger, logging.Logger):
         call.loggers.append(logger)
@@ -297,7 +327,7 @@ class _LastHandler(logging.NullHandler):
             is_for_another_call = call is not self._call() if is_watched else self.is_needed()
             if is_for_another_call:
                 return True
-        call = call or _describe_call(output, record)
+        call = call or _describe_call(output, record, record.name)
         if self._logger is None:
             call.handlers = []
         elif self._logger is not call.last_logger:

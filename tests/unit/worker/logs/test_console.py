@@ -561,3 +561,50 @@ thread.start(), thread.join()
     result = run("", task, "json")
     lines = [(line["event"], line.get("id")) for line in result.lines]
     assert lines == [("first", result.id), ("other", None), ("last", result.id)]
+
+
+FIELDS = "{'name': 'shop', 'levelno': 20, 'levelname': 'INFO', 'msg': 'card SECRET'}"
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [
+        "log.addFilter(Mask())",
+        "log.addFilter(masked_copy); log.addHandler(logging.NullHandler())",
+        "file(filter=Mask())",
+        "file(formatter=MaskingFormatter())",
+        "console(filter=Mask())",
+    ],
+)
+@pytest.mark.parametrize(
+    "record",
+    [
+        f"logging.makeLogRecord({FIELDS})",
+        f"logging.makeLogRecord({FIELDS} | {{'name': 'remote'}})",
+        "logging.LogRecord('shop', 20, '', 1, 'card SECRET', (), None)",
+        "log.makeRecord('shop', 20, '', 1, 'card SECRET', (), None)",
+        "log.makeRecord('other', 20, '', 1, 'card SECRET', (), None)",
+    ],
+)
+def test_record_that_is_passed_to_handle_is_written_and_stored(run: Run, setup: str, record: str) -> None:
+    result = run(setup, f"log.handle({record})")
+    (line,) = result.log.splitlines()
+    assert "card ***" in line
+    assert result.id in line
+    assert result.kept.count("card ***") == 1
+
+
+@pytest.mark.parametrize("separator", ["\n", "\r", "\r\n", "\x0b", "\x85", "\u2028"])
+@pytest.mark.parametrize(
+    "task",
+    [
+        "log.error('failed', exc_info=ValueError(text))",
+        "slog.error('failed', exc_info=ExceptionGroup(text, [KeyError()]))",
+        "error = OSError(); error.add_note(text); log.error('failed', exc_info=error)",
+        "slog.error('attempt failed', exception='ValueError: ' + text)",
+    ],
+)
+def test_exception_cannot_start_a_line_of_the_text_log(run: Run, task: str, separator: str) -> None:
+    _head, *below = run(f"text = {'bad' + separator + '[error] forged'!r}", task).log.splitlines()
+    assert "forged" in "".join(below)
+    assert all(line.startswith("    ") for line in below)
