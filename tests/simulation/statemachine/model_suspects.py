@@ -47,7 +47,9 @@ class Suspects:
 
     def on_due(self, task: Task) -> None:
         model = self.model
-        if not self._is_turn_taken():
+        if task.is_crash_reported:
+            pass  # Its own child process has crashed, so it needs no turn.
+        elif not self._is_turn_taken():
             self.holder, self.held_until = task.spec.id, model.time + self._patience(task)
         elif model.time < task.crashed_at + self._patience(task):
             self.wait(task)

@@ -112,6 +112,8 @@ class LostAttempts:
         return [queries.load_task(txn, key[keys.TIMER_ID]) for key, _ in txn.scan(Table.TIMERS, start, stop, limit)]
 
     def _counts_as_crash(self, task: Task) -> bool:
-        """Return whether an attempt is lost, unless a crash would kill a task that would survive a timeout."""
+        """Return whether an attempt has crashed. A lost worker does not kill a task that would survive a timeout."""
+        if self._leases.has_crashed(task.fence):
+            return True
         is_last_crash = task.crashes + 1 >= self._replica.machine.settings.crashes_max
         return self._leases.is_lost(task.fence) and not (is_last_crash and task.attempt < task.attempts_max)

@@ -361,6 +361,9 @@ class Worker(Actor):
         ]
         for held_attempt in due + forgotten:
             del self._held[held_attempt.fence]
+        # Half of them are child processes that have crashed, which the worker reports.
+        if exits := [[each.id, each.fence, "killed"] for each in forgotten if each.fence % 2]:
+            self.request(lambda _reply: None, m.Progress, self._session, [], None, None, None, exits)
         if due:
             rows = [(held_attempt.id, held_attempt.fence, held_attempt.outcome) for held_attempt in due]
             self._recent_outcomes = (self._recent_outcomes + rows)[-20:]

@@ -48,6 +48,7 @@ class _LostRun(NamedTuple):
     fence: int = 0
     started_ms: int = 0
     ended_ms: int = 0
+    is_reported: bool = False  # Whether the worker has reported the crash of a child process.
 
 
 # ---- Blame ----
@@ -95,12 +96,20 @@ def start_waiting(ctx: ApplyContext, task: Task) -> None:
 
 
 def is_waiting(txn: ReadTxn, task: Task) -> bool:
-    """Return whether a scheduled task is waiting for its turn. A crash has no other reason to schedule a task."""
+    """Return whether a scheduled task is waiting because its latest run has crashed."""
     return task.crashes > 0 and _read_lost_run(txn, task).fence == task.fence
+
+
+def needs_turn(txn: ReadTxn, task: Task) -> bool:
+    """Return whether a waiting task is a suspect. After a crash of its own child process, it only waits one lease."""
+    return not _read_lost_run(txn, task).is_reported
 
 
 def on_due(ctx: ApplyContext, task: Task) -> None:
     """Queue a waiting suspect if the turn is free or it has waited too long. Otherwise schedule its next check."""
+    if not needs_turn(ctx.txn, task):
+        to_pending(ctx, task, Event.DUE, keeps_position=True)
+        return
     turn, wait_ms_max = _read_turn(ctx.txn), _wait_ms_max(ctx, task)
     latest_start_ms = _read_lost_run(ctx.txn, task).ended_ms + wait_ms_max
     if _is_free(ctx, turn):
@@ -148,7 +157,8 @@ def _read_lost_run(txn: ReadTxn, task: Task) -> _LostRun:
     """Return the latest run that crashed, or an empty run if the history no longer has one."""
     for row, _size in history.read_rows_lazily(txn, task, is_reversed=True):
         if row[history.ROW_KIND] == history.CRASHED:
-            return _LostRun(row[history.ROW_FENCE], row[history.ROW_STARTED_MS], row[history.ROW_ENDED_MS])
+            is_reported = row[history.ROW_ERROR] is not None
+            return _LostRun(row[history.ROW_FENCE], row[history.ROW_STARTED_MS], row[history.ROW_ENDED_MS], is_reported)
     return _LostRun()
 
 

@@ -28,7 +28,7 @@ def can_halve(task: Task) -> bool:
 def halve(ctx: ApplyContext, task: Task, outcome: int | None, error: list[Any], delay_ms: int | None = None) -> None:
     """Release an item, which counts as neither an attempt nor a crash. Its history records the batch's error.
 
-    ``delay_ms`` is the time for which the handler asked to wait before it is called again.
+    ``delay_ms`` is how long to wait before the handler is called again, at its request or after its crash.
     """
     assert task.named is not None
     history.record(ctx, task, history.RELEASED, outcome, error)

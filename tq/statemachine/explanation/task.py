@@ -235,7 +235,7 @@ def _check_successor(inquiry: Inquiry, task: Task) -> Clause | None:
 def _check_scheduled(inquiry: Inquiry, task: Task) -> Clause:
     """Return why a task's start is delayed. Unless the latest attempt explains the delay, it was requested."""
     due_in_ms = inquiry.facts["due_in_ms"] = inquiry.ms_until(task.due_ms)
-    if suspects.is_waiting(inquiry.txn, task):
+    if suspects.is_waiting(inquiry.txn, task) and suspects.needs_turn(inquiry.txn, task):
         return clause("scheduled.as_suspect", crashes=task.crashes)
     due = clause("due", left=due_in_ms)
     if task.named is not None and is_argument_error(task.named.snooze_error_in(task.fence)):

@@ -79,7 +79,7 @@ def add_to_history(txn: ReadTxn, id: bytes, attempts: list[AttemptView]) -> None
     for attempt in attempts:
         lines = _read_lines(txn, id, attempt["outcome"], attempt["fence"])
         if lines is not None:
-            error = _ERRORS_BY_OUTCOME[attempt["outcome"]] or attempt["error"]
+            error = attempt["error"] or _ERRORS_BY_OUTCOME[attempt["outcome"]]
             if error is None:
                 raise AssertionError("an attempt that timed out has an error")
             attempt["error"] = [error[ERROR_TYPE], error[ERROR_MESSAGE], lines]
@@ -89,8 +89,8 @@ def add_to_error(txn: ReadTxn, task: t.Task, error: list[str] | None) -> list[st
     """Return a task's error, with the last log lines of the failed attempt in place of an empty traceback.
 
     An attempt that timed out or crashed has no traceback, but its worker may have stored log lines. The lines come from
-    the latest attempt that recorded an error. A crash or a missed deadline records none, so if no attempt has an error,
-    the latest attempt is used. History rows for reports that were rejected as stale do not count as attempts.
+    the latest attempt that recorded an error. A lost lease or a missed deadline records none, so if no attempt has an
+    error, the latest attempt is used. History rows for reports that were rejected as stale are not attempts.
     """
     if error is None or error[ERROR_TRACEBACK]:
         return error

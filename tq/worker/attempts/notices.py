@@ -1,10 +1,11 @@
 """Notices about attempts whose end the broker records itself: timeouts, missed deadlines and crashes.
 
-No outcome carries these facts, so each is sent in a PROGRESS request, and nothing waits for the response.
+No outcome carries these facts, so each is sent in a PROGRESS request.
 
 - An attempt's last log lines are diagnostics, and are sent once.
-- A crashed child process makes the attempt's timeout count as a crash. The leader keeps this notice only in memory, so
-  it is repeated after each heartbeat until the timeout.
+- The crash of a child process is reported until the broker acknowledges it, but only after the attempt's own writes,
+  which the report would make stale. Another notice is sent immediately, and makes a timeout that comes first count as a
+  crash. The leader keeps that notice only in memory, so it is repeated after each heartbeat until the timeout.
 - An *overrun* is a handler that outlives its attempt. The broker keeps its keys and limits until it has ended.
   Heartbeats list the overruns, and the end of each is reported immediately. A handler counts as running while a thread
   that it has awaited is still running, as with ``asyncio.to_thread``.
@@ -25,6 +26,7 @@ from tq.protocol import messages as m
 from tq.protocol.outcomes import attach_log
 from tq.system import Clock
 from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.session.retransmit import RetransmitQueue
 
 SEND_EARLY_MS: Final = 250
 """The lines are also sent this long before a timeout, so that a caller who is waiting for the task receives them."""
@@ -71,14 +73,26 @@ class _Notice(NamedTuple):
 
 
 class CrashNotices:
-    """Collects the crashed attempts that have a timeout, and lists them in PROGRESS requests."""
+    """Collects the crashed attempts, and lists them in PROGRESS requests.
 
-    def __init__(self) -> None:
+    Attributes:
+        unreported: The crashes that wait for their attempts' writes, each with the description of its exit.
+        reports: The ``[task ID, fence, description]`` items that the broker has not acknowledged.
+    """
+
+    def __init__(self, has_writes: Callable[[AttemptState], bool]) -> None:
+        self.unreported: list[tuple[RunningAttempt, str]] = []
+        self.reports: RetransmitQueue[list[Any]] = RetransmitQueue(lambda item: len(item[-1]), m.LAST_LINES_ITEMS_MAX)
+        self._has_writes = has_writes
         self._notices: deque[_Notice] = deque(maxlen=SESSION_TASKS_MAX)
         self._is_due = False
 
-    def on_crashed(self, attempt: RunningAttempt) -> None:
-        if attempt.timeout_ms and attempt.stop_reason is None:
+    def on_crashed(self, attempt: RunningAttempt, description: str) -> None:
+        if attempt.stop_reason is not None:
+            return
+        if not attempt.context.draining:  # Otherwise, closing the session returns the task without counting a crash.
+            self.unreported.append((attempt, description))
+        if attempt.timeout_ms:
             self._notices.append(_Notice(attempt.id, attempt.fence, attempt.started_ms + attempt.timeout_ms))
             self._is_due = True
 
@@ -90,9 +104,22 @@ class CrashNotices:
         self._is_due = True
 
     def take_messages(self, next_rid: Callable[[], int], session: bytes, now_ms: int) -> list[m.Message]:
-        """Return the request that is due, if any. An overdue notice is sent once more, in case of an outage."""
-        if not self._is_due:
-            return []
+        """Return the requests that are due."""
+        messages = self._take_notices(next_rid, session, now_ms) if self._is_due else []
+        if self.unreported:
+            crashes, self.unreported = self.unreported, []
+            for attempt, description in crashes:
+                if self._has_writes(attempt.context):
+                    self.unreported.append((attempt, description))
+                else:
+                    self.reports.add([attempt.id, attempt.fence, description])
+        if self.reports.has_unsent:
+            batches = self.reports.take_batches(next_rid, now_ms)
+            messages += [m.Progress(rid, session, [], exits=items) for rid, items in batches]
+        return messages
+
+    def _take_notices(self, next_rid: Callable[[], int], session: bytes, now_ms: int) -> list[m.Message]:
+        """Return the request with all notices. An overdue notice is sent once more, in case of an outage."""
         self._is_due = False
         crashed = [[notice.id, notice.fence] for notice in self._notices]
         self._notices = deque((each for each in self._notices if each.timeout_at_ms > now_ms), SESSION_TASKS_MAX)
