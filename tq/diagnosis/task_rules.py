@@ -87,6 +87,7 @@ SENTENCES: Final = {
         "scheduled: snoozed by its handler, or postponed for a worker with a different version of the code; {due}"
     ),
     "scheduled.bad_arguments": "scheduled: postponed, because its arguments do not match the worker's code; {due}",
+    "scheduled.after_crash": "scheduled: its child process crashed, and it will run again; {due}",
     "scheduled.as_suspect": (
         "scheduled: it has lost its worker {crashes} times, but another task on that worker may be the cause; such "
         "tasks run again one at a time, and it is waiting for its turn"

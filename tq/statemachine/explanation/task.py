@@ -247,6 +247,8 @@ def _check_scheduled(inquiry: Inquiry, task: Task) -> Clause:
             return clause("scheduled.for_retry", attempt=attempt, is_timeout=outcome == history.TIMED_OUT, due=due)
         case history.SNOOZED:
             return clause("scheduled.snoozed", due=due)
+        case history.CRASHED if suspects.is_waiting(inquiry.txn, task):
+            return clause("scheduled.after_crash", due=due)
     return clause("scheduled", due=due)
 
 
