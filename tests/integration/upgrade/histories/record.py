@@ -54,22 +54,20 @@ def wait_for_session(site: Site, worker: Process) -> None:
     site.until(f"{worker.name} has a session", lambda: site.run("print(*app.client.workers())").strip())
 
 
-def suspend_plain_tasks(site: Site) -> None:
+def suspend_hooks(site: Site) -> None:
     run_until_settled(site, "submit()", queues="default,hooks")
 
 
 def suspend_agents(site: Site) -> None:
-    run_until_settled(site, "for task in app.tasks.values(): task.submit(False), task.submit(True)")
+    run_until_settled(site, "[app.tasks['durable'].submit(is_streamed) for is_streamed in (False, True)]")
 
 
 def suspend_errors(site: Site) -> None:
-    run_until_settled(
-        site, "[task.options(tags=[error]).submit(error) for task in app.tasks.values() for error in ERRORS]"
-    )
+    run_until_settled(site, "[app.tasks['durable'].options(tags=[error]).submit(error) for error in ERRORS]")
 
 
 def suspend_identified_orders(site: Site, *, has_exact_calls: bool) -> None:
-    names = ["sell", "plain", "randomized", *["exact"] * has_exact_calls]
+    names = ["sell", "randomized", *["exact"] * has_exact_calls]
     run_until_settled(site, f"submit_keyed(), [app.tasks[name].submit() for name in {names}]")
 
 
@@ -77,10 +75,10 @@ def suspend_inexact_arguments(site: Site) -> None:
     run_until_settled(site, "sell.submit()")
 
 
-def suspend_sagas(site: Site, **environ: str) -> None:
+def suspend_sagas(site: Site) -> None:
     """Leave a saga that waits for its child, and a cancelled one whose compensations have not started."""
     cancel = "app.client.cancel(app.client.list(tag='cancelled', type='provision').tasks[0].id)"
-    run_until_settled(site, "provision.submit('suspended'), provision.submit('cancelled')", cancel, **environ)
+    run_until_settled(site, "provision.submit('suspended'), provision.submit('cancelled')", cancel)
 
 
 def interrupt_sagas(site: Site) -> None:
@@ -104,20 +102,22 @@ def suspend_workflows(site: Site) -> None:
     run_until_settled(site, "build().submit(), plan.submit(), submit_tolerant()")
 
 
-DIRECTORIES: dict[str, tuple[str, Callable[[Site], None]]] = {
-    "plain": ("plain_tasks", suspend_plain_tasks),
+DIRECTORIES: dict[str, tuple[str, Callable[[Site], None] | None]] = {
+    "plain": ("plain_tasks", None),
+    "hooks": ("plain_tasks", suspend_hooks),
     "agents": ("durable_agent", suspend_agents),
     "errors": ("caught_errors", suspend_errors),
     "identities": ("identified_orders", partial(suspend_identified_orders, has_exact_calls=False)),
     "exact_identities": ("identified_orders", partial(suspend_identified_orders, has_exact_calls=True)),
     "inexact": ("inexact_arguments", suspend_inexact_arguments),
-    "sagas": ("hosting_sagas", suspend_sagas),
-    "waiting_sagas": ("hosting_sagas", partial(suspend_sagas, WAITS_FOR_CLEANUP="1")),
+    "sagas": ("hosting_sagas", None),
+    "waiting_sagas": ("hosting_sagas", suspend_sagas),
     "interrupted_sagas": ("slow_sagas", interrupt_sagas),
     "loops": ("billing_loops", suspend_loops),
     "workflows": ("staged_imports", suspend_workflows),
 }
-"""The program of each archived data directory, and the function that drives it."""
+"""The program of each archived data directory, and the function that drives it. That is None if only the releases up
+to 0.14.0 could begin such histories."""
 SCRIPTS = {
     "clock_readings": ["-m", "clock_readers"],
     "error_readings": ["-m", "error_readers"],
@@ -129,6 +129,7 @@ SCRIPTS = {
 
 def record_directory(name: str, commit: str, code: Path) -> None:
     program, suspend = DIRECTORIES[name]
+    assert suspend is not None, f"current releases cannot record {name}"
     with Sandbox("tq-histories-") as sandbox:
         site = Site(sandbox, program, code)
         site.broker.start_ready()
@@ -141,7 +142,7 @@ def record_directory(name: str, commit: str, code: Path) -> None:
 
 
 def record_output(name: str, commit: str, code: Path) -> None:
-    released.unpack(code, released.FOURTEENTH.commit, "tests")  # Later helpers may need a later tq.
+    released.unpack(code, commit, "tests")  # Later helpers may need a later tq.
     programs = shutil.copytree(PROGRAMS, code / "programs", dirs_exist_ok=True)
     environ = {"PYTHONPATH": f"{code}:{programs}", "PYTHONHASHSEED": "1", "TQ_BROKERS": f"unix:{code}/unused.sock"}
     output = subprocess.check_output([sys.executable, "-P", *SCRIPTS[name]], input=b"{}", env=environ)
@@ -158,7 +159,7 @@ def _clear_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
 def main(commit: str, *names: str) -> None:
     with tempfile.TemporaryDirectory() as directory:
         code = released.unpack_compiled(Path(directory), commit)
-        for name in names or [*DIRECTORIES, *SCRIPTS]:
+        for name in names or [*(name for name, (_program, suspend) in DIRECTORIES.items() if suspend), *SCRIPTS]:
             (record_directory if name in DIRECTORIES else record_output)(name, commit, code)
             print(f"recorded {name}")
 

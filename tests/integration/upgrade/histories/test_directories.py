@@ -20,6 +20,11 @@ def find(client, tag, type=None):
     return min(client.list(tag=tag, type=type).tasks, key=lambda task: task.id)
 
 
+def has_waiting_plain_tasks(archive):
+    release = released.find(archive.name.partition(".")[0].rpartition("-")[2])
+    return release.formats <= released.FOURTEENTH.formats
+
+
 def wait_for_result(client, task):
     task = client.wait(task.id, WAIT_S)
     assert task.state == "completed", task.error
@@ -74,6 +79,26 @@ def test_plain_tasks_hooks_and_compensations(site, client):
     }
 
 
+@archived("hooks")
+def test_checked_histories_of_plain_tasks_hooks_and_compensations(site, client):
+    client.retry(find(client, "retried").id)
+    client.signal(find(client, "saga", "saga").id, "go", b'"go"', content_type=JSON)
+    site.start_worker("--queues", "default,hooks,later", HAS_RECOVERED="1")
+    site.run("opened.complete('k', True)")
+
+    assert wait_for_result(client, find(client, "retried")) == "Charge(cents=5)"
+    assert wait_for_result(client, find(client, "queued")) == "['book'] Charge(cents=5)"
+    wait_for_all(site, client)
+    assert [task.type for task in client.list(state="dead").tasks] == ["saga", "saga"]
+    assert site.effects() == {
+        "retried": ["pay", "ship"],
+        "queued": ["queued"],
+        "saga": ["book", "ship", "released"],
+        "undoing": ["book", "ship", "released"],
+        "watched": ["ship", "hooked"],
+    }
+
+
 @pytest.mark.skipif(not find_spec("pydantic_ai"), reason="Pydantic AI is not installed")
 @archived("agents")
 def test_agents(site, client):
@@ -91,7 +116,7 @@ def test_caught_errors(site, client, archive):
     # A plain task of 0.7.0 repeats this step even without an upgrade, because the error's copy has another text.
     repeated = {"container", "containers", "generated"} if released.SEVENTH.commit in archive.name else set()
     tasks = client.list(type="plain").tasks + client.list(type="durable").tasks
-    assert len(tasks) == 12
+    assert len(tasks) == (12 if has_waiting_plain_tasks(archive) else 6)
     site.start_worker()
     site.run("approved.complete('k', True)")
     assert {wait_for_result(client, task) for task in tasks} == {None}
@@ -101,9 +126,10 @@ def test_caught_errors(site, client, archive):
     }
 
 
-def check_identified_orders(site, client, **environ):
+def check_identified_orders(site, client, archive, **environ):
     before = site.effects()
-    assert {*before["orders"]} >= {"batch", "child", "early", "keyed", "member", "signal", "step"}
+    assert {*before["orders"]} >= {"batch", "child", "keyed", "member", "signal", "step"}
+    assert ("early" in before["orders"]) == has_waiting_plain_tasks(archive)
     keyed = {task.id for task in client.list(tag="keyed").tasks}
     site.start_worker(**environ)
     assert set(site.run("approved.complete('k', True); print(*submit_keyed())", **environ).split()) == keyed
@@ -113,13 +139,13 @@ def check_identified_orders(site, client, **environ):
 
 
 @archived("exact_identities")
-def test_identified_calls(site, client):
-    check_identified_orders(site, client)
+def test_identified_calls(site, client, archive):
+    check_identified_orders(site, client, archive)
 
 
 @archived("identities")
-def test_identified_calls_after_a_field_is_added(site, client):
-    check_identified_orders(site, client, HAS_NOTE="1")
+def test_identified_calls_after_a_field_is_added(site, client, archive):
+    check_identified_orders(site, client, archive, HAS_NOTE="1")
 
 
 @archived("inexact")

@@ -58,10 +58,8 @@ def handle(name: str) -> None:
     sleep(60)
 
 
-TASKS = [
-    define(name=kind, retry=Retry(max_attempts=1))(handle)
-    for kind, define in {"plain": app.task, "durable": app.durable_task}.items()
-]
+durable = app.durable_task(name="durable", retry=Retry(max_attempts=1))(handle)
+app.task(name="plain", retry=Retry(max_attempts=1))(handle)  # Only the releases up to 0.14.0 let it sleep.
 
 
 def compare(task, name):
@@ -82,4 +80,4 @@ def compare(task, name):
 
 
 if __name__ == "__main__":
-    print(json.dumps({task.name: {name: compare(task, name) for name in CASES} for task in TASKS}))
+    print(json.dumps({"durable": {name: compare(durable, name) for name in CASES}}))

@@ -1,6 +1,4 @@
-"""Nested sagas. They declare ``wait_for_cleanup`` if the environment has ``WAITS_FOR_CLEANUP``, which needs 0.8.0."""
-
-import os
+"""Nested sagas."""
 
 from ledger import record
 
@@ -8,7 +6,6 @@ from tq import App, step
 
 app = App()
 proceed = app.signal("proceed")
-OPTIONS = {"wait_for_cleanup": True} if "WAITS_FOR_CLEANUP" in os.environ else {}
 
 
 @app.task(name="delete", queue="undo")
@@ -23,14 +20,14 @@ def create(name: str, resource: str) -> str:
     return resource
 
 
-@app.durable_task(name="database", tags=lambda name: [name], **OPTIONS)
+@app.durable_task(name="database", tags=lambda name: [name])
 def database(name: str) -> None:
     create(name, "primary")
     proceed.receive()
     create(name, "replica")
 
 
-@app.durable_task(name="provision", tags=lambda name: [name], order_key=lambda name: name, **OPTIONS)
+@app.durable_task(name="provision", tags=lambda name: [name], order_key=lambda name: name)
 def provision(name: str) -> None:
     create(name, "network")
     database.task(name).result()

@@ -1,4 +1,7 @@
-"""Plain tasks, a hook and a compensation with step histories. Releases from 0.5.0 on can run them."""
+"""Plain tasks, a hook and a compensation with step histories.
+
+Only the archives up to 0.14.0 have the plain tasks that sleep or wait, because later releases stop such a task.
+"""
 
 import os
 from dataclasses import dataclass
@@ -116,6 +119,15 @@ def failing(who: str) -> str:
     return "recovered"
 
 
+@app.task(name="retried", retry=Retry(max_attempts=1))
+def retried(who: str) -> str:
+    payment = pay(Order(who=who), Charge(5))
+    if not HAS_RECOVERED:
+        raise OSError("the provider is down")
+    ship(who)
+    return str(payment)
+
+
 @app.task(name="loop")
 def loop(who: str, period: int = 0) -> int:
     pay(Order(who=f"{who}/{period}"), Charge(period))
@@ -158,9 +170,7 @@ def hook(finished: Finished[str]) -> None:
 
 
 def submit() -> None:
-    for task in (reordered, parent, coroutine, sleeper, loop, saga, watched):
+    for task in (retried, saga, watched):
         task.options(tags=[task.name]).submit(task.name)
-    plain.options(tags=["plain"]).submit(Order(who="plain"))
     queued.options(tags=["queued"]).submit(Order(who="queued"), Charge(5))
-    go.send(failing.options(tags=["failing"]).submit("failing").id, "fail")
     go.send(saga.options(tags=["undoing"]).submit("undoing").id, "fail")
