@@ -108,8 +108,8 @@ test-integration: $(INSTALLED) $(INSTALLED_SDKS)  ## run the simulations, models
 test-worker: $(INSTALLED)  ## run the worker and durable execution tests [PYTHON=python3.16 VENV=.venv/3.16] [RETRY=1]
 	$(PYTEST) --numprocesses=3 $(WORKER_TESTS) $(RETRY_FAILED)
 
-test-old-manual: $(INSTALLED) $(INSTALLED_SDKS) $(if $(QUICK),,$(INSTALLED_LIBRARIES) $(INSTALLED_HOSTS))  ## run the examples in the manual of 0.14.0 against the current code [QUICK=1 omits the release tests]
-	$(BIN)/python -m tests.tools.old_manual --durations=20 $(if $(QUICK),-m 'not release',--numprocesses=3 --dist=loadfile)
+test-old-manual: $(INSTALLED) $(INSTALLED_SDKS) $(INSTALLED_LIBRARIES) $(INSTALLED_HOSTS)  ## run the examples in the manual of 0.15.0 against the current code
+	$(BIN)/python -m tests.tools.old_manual --durations=20 --numprocesses=3 --dist=loadfile
 
 test-release: $(INSTALLED) $(INSTALLED_SDKS) $(INSTALLED_TYPESCRIPT) $(INSTALLED_LIBRARIES) $(INSTALLED_HOSTS)  ## run the tests that CI leaves out: older releases, deployments and benchmarks [TESTS=paths] [RETRY=1]
 	$(PYTEST) --numprocesses=4 --suite=release $(TESTS) $(RETRY_FAILED)

@@ -82,15 +82,3 @@ def test_commit_selects_one_share_for_ci(monkeypatch, revision, turn):
     monkeypatch.setattr(rotation, "revision", lambda: revision)
     marks = [share.marks[0].name for share in rotation.rotating_shares(3)]
     assert marks == ["rotating" if share == turn else "release" for share in range(3)]
-
-
-@pytest.mark.parametrize("directory", rotation.ALTERNATING_DIRECTORIES)
-def test_each_alternating_file_runs_whole_on_every_second_commit(monkeypatch, directory):
-    files = [path.relative_to(ROOT).as_posix() for path in (ROOT / directory).rglob("test_*.py")]
-    tests = {f"{file}::test_{name}" for file in files for name in "ab"}
-    halves = []
-    for revision in ("0000000a", "0000000b"):
-        monkeypatch.setattr(rotation, "revision", lambda revision=revision: revision)
-        halves += {test.partition("::")[0] for test in tests if rotation.has_turn(test)}
-    assert files
-    assert sorted(halves) == sorted(files)

@@ -1,4 +1,4 @@
-"""Selects the tests that ``make release`` runs instead of CI, which has 40 minutes. They get the ``release`` marker."""
+"""Selects the tests that ``make release`` runs instead of CI, which has 50 minutes. They get the ``release`` marker."""
 
 from __future__ import annotations
 

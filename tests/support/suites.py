@@ -17,7 +17,6 @@ import pytest
 from hypothesis import is_hypothesis_test
 
 from tests.support.release_only import is_release_only
-from tests.support.rotation import ALTERNATING_DIRECTORIES, has_turn
 
 UNIT_TESTS = "tests/unit/"
 CORE_TESTS = (
@@ -57,8 +56,6 @@ def suites_of(item: pytest.Item) -> tuple[str, ...]:
         return ("integration", "release")
     if is_release_only(item):
         return ("release",)
-    if item.nodeid.startswith(ALTERNATING_DIRECTORIES):
-        return ("integration", "release") if has_turn(item.nodeid) else ("release",)
     return ("quick",) if item.nodeid.startswith(SMOKE_TESTS) and _is_cheap(item) else ("integration",)
 
 
