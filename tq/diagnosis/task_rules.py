@@ -175,6 +175,7 @@ SENTENCES: Final = {
     "retry.part_overtaken": _REJECTED + " a later task with the order key of {task} has overtaken that task",
     "retry.part_withdrawn": _REJECTED + " {task} was cancelled on its own",
     "retry.would_repeat": _REJECTED + " a part of a returned workflow was purged or compensated",
+    "retry.already_started": "a retry would fail in the same way",
     "retry.failures_purged": _REJECTED + " the group members that have failed were purged",
     "replayed_error": (
         "that error is recorded, because the task continued after it, so retries replay it without calling the step. "
@@ -317,6 +318,10 @@ ADVICE: Final = {
     ),
     "rejected.retry_of_withdrawn": Remedy("to run the cancelled part anyway, retry it", "tq retry {part}"),
     "rejected.retry_would_repeat": Remedy("to start the returned workflow over, rerun its task", "tq run-again {part}"),
+    "rejected.workflow_already_started": Remedy(
+        "check which calls of its workflow have run. If all of them may run again, rerun the task",
+        "tq run-again {part}",
+    ),
     "rejected": Remedy("a retry cannot complete it, so submit it again"),
     # Fixes for a cleanup
     "undone_by_parent": Remedy("nothing would undo a retry, so run the parent as a new task with `tq run-again ID`"),

@@ -12,6 +12,7 @@ from tq.model.enums import Reason
 from tq.model.explain_facts import Clause, WireFacts, clause
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ReadContext
+from tq.statemachine.attempts import history
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.stored_text import VisibilityCheck
 from tq.statemachine.tasks import withdrawals
@@ -63,6 +64,9 @@ def check_retry(inquiry: Inquiry, item: Task | Group) -> Clause | None:
     error = futile_retries.validate_retry(ctx, item.id, is_named=True)
     if error is None and isinstance(item, Task):
         error = delegation.validate_resumption(ctx, item, item.id)
+    if error is None and isinstance(item, Task) and _has_already_started_workflow(inquiry.txn, item):
+        inquiry.facts["retry_rejection"] = [stored_text.WORKFLOW_ALREADY_STARTED.code, str(UUID(bytes=item.id))]
+        return clause("retry.already_started")
     message = None if error is None else stored_text.split_detail(error.detail)[0]
     if message is None:
         return None
@@ -79,6 +83,17 @@ def check_retry(inquiry: Inquiry, item: Task | Group) -> Clause | None:
         case stored_text.RETRY_WOULD_REPEAT.code:
             return clause("retry.would_repeat")
     return clause("retry.failures_purged")
+
+
+def _has_already_started_workflow(txn: ReadTxn, task: Task) -> bool:
+    """Return whether the latest attempt failed with ``WORKFLOW_ALREADY_STARTED``, as a retry would again."""
+    rows = (row for row, _size in history.read_rows_lazily(txn, task, is_reversed=True))
+    match next((row[history.ROW_ERROR] for row in rows if row[history.ROW_KIND] != history.STALE), None):
+        case ["tq.app.workflows.returned.WorkflowAlreadyStarted", *_]:
+            return True
+        case [_, [stored_text.WORKFLOW_ALREADY_STARTED.code, *_], _]:
+            return True
+    return False
 
 
 def check_withdrawal(inquiry: Inquiry, item: Task | Group) -> Clause | None:
