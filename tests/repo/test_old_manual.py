@@ -1,17 +1,18 @@
-"""The check that the examples in the manual of 0.14.0 still work. ``make test-old-manual`` runs it."""
+"""The check that the examples in the manual of 0.15.0 still work. ``make test-old-manual`` runs it."""
 
 import re
+import subprocess
 
 import attrs
 import pytest
 
 from tests.repo.files import CHANGELOG, ROOT, anchors
-from tests.tools.old_manual.__main__ import check, checkout
+from tests.tools.old_manual.__main__ import COMMIT, check, checkout
 from tests.tools.old_manual.broken_examples import BROKEN_EXAMPLES, BrokenExample
 from tests.tools.old_manual.example_tests import EXAMPLE_TESTS
 
 TEST = "tests/unit/testing/test_limits_guide.py::test_order_key_blocks_only_its_own_account"
-HARMLESS_EDIT = BrokenExample("entry", "docs/guides/limits.md", "App(edition=2027)", "App()", TEST)
+HARMLESS_EDIT = BrokenExample("entry", "docs/guides/limits.md", "App()", "App(middleware=[])", TEST)
 
 
 def test_each_broken_example_has_an_entry_in_the_changelog():
@@ -26,8 +27,10 @@ def test_listed_tests_exist():
 
 def test_checkout_has_the_old_manual():
     with checkout([]) as directory:
-        for path in ("README.md", "docs/guides/tasks.md", "docs/examples/shop/shop/tasks.py"):
-            assert "edition=2027" in (directory / path).read_text("utf-8")
+        for path in ("README.md", "docs/releases/changelog.md", "docs/examples/shop/shop/tasks.py"):
+            assert (directory / path).read_bytes() == subprocess.check_output(
+                ["git", "show", f"{COMMIT}:{path}"], cwd=ROOT
+            )
 
 
 def test_failing_example_is_reported():

@@ -59,3 +59,9 @@ def old(request: pytest.FixtureRequest, unpack_release: Callable[[released.Relea
 @pytest.fixture(scope="session")
 def previous(unpack_release: Callable[[released.Release], Old]) -> Old:
     return unpack_release(released.PREVIOUS)
+
+
+@pytest.fixture(scope="session")
+def tolerant_client(unpack_release: Callable[[released.Release], Old]) -> Old:
+    """The last release whose client accepts the brokers of all earlier ones."""
+    return unpack_release(released.FOURTEENTH)

@@ -18,11 +18,11 @@ class Cluster:
         broken: The nodes on which the new version fails to start.
     """
 
-    def __init__(self, sandbox: Sandbox, old: Old, created_by: Old | None = None) -> None:
+    def __init__(self, sandbox: Sandbox, old: Old) -> None:
         self.folder = sandbox.folder
         self.nodes = sandbox.brokers(3, SETTINGS)
         self.brokers = ",".join(node.address for node in self.nodes)
-        start_cluster(self.nodes, old, created_by)
+        start_cluster(self.nodes, old)
         for node in self.nodes:
             self._keep_pid(node)
         self.broken: set[str] = set()

@@ -1,6 +1,6 @@
 """Suspends the orders of ``durable_orders.py`` with one version of tq, and finishes them with another.
 
-The test's own client is current, so the broker must be 0.14.0 or newer.
+The test's own client is current, so the broker must be 0.15.0 or newer.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ class KilledCluster:
         ahead: The last leader, which also has an uncommitted submission.
     """
 
-    def __init__(self, sandbox: Sandbox, old: Old, previous: Old) -> None:
+    def __init__(self, sandbox: Sandbox, old: Old, client_code: Path) -> None:
         self.old = old
         self._folder = sandbox.folder
         # With the default election timeout, the leader accepts the last submission even on a busy machine.
@@ -72,7 +72,7 @@ class KilledCluster:
         start_all(self.nodes)
         processes = json.dumps({node.name: [node.address, node.pid] for node in self.nodes})
         program = (HERE / "crashing_workload.py").read_text()
-        output = run(program, self.nodes[0].address, previous.code, [processes, old.workload_kind, UNCOMMITTED_ID])
+        output = run(program, self.nodes[0].address, client_code, [processes, old.workload_kind, UNCOMMITTED_ID])
         names, self._ids, self._flows = json.loads(output)
         by_name = {node.name: node for node in self.nodes}
         self.behind, self.middle, self.ahead = (by_name[name] for name in names)
@@ -115,10 +115,10 @@ class KilledCluster:
 
 @pytest.fixture(scope="module", params=OLDER_RELEASES)
 def killed(
-    request: pytest.FixtureRequest, unpack_release: Callable[[released.Release], Old], previous: Old
+    request: pytest.FixtureRequest, unpack_release: Callable[[released.Release], Old], tolerant_client: Old
 ) -> Iterator[KilledCluster]:
     with Sandbox() as sandbox:
-        yield KilledCluster(sandbox, unpack_release(released.find(request.param)), previous)
+        yield KilledCluster(sandbox, unpack_release(released.find(request.param)), tolerant_client.code)
 
 
 @pytest.fixture

@@ -22,59 +22,9 @@ from tq.bench.processes import Sandbox, find_free_ports
 
 Surface = dict[str, list[str]]
 HARMLESS_CHANGES = {"[storage]": {"checkpoint_ms defaults to 100"}}  # The interval affects only speed.
-_CLIENT = "change_notes hear notes tell"
-_CONTEXT = "aside gives_up has_submitted logged remembering take_submitted teller task_waits undone wait_by waits word"
-_HANDLE = "aresult_here result_here"
-_FOLDER = {"--folder", "--folder takes a value"}
-REMOVED = {
-    location: set(names.split())
-    for location, names in {
-        "tq": "Heard",
-        "tq.App": "ask begin_anew has_stand_in teller",
-        "tq.AsyncClient": _CLIENT,
-        "tq.AsyncTask": "stands_as",
-        "tq.BatchTask": "stands_as",
-        "tq.Client": _CLIENT,
-        "tq.Context": _CONTEXT,
-        "tq.Group": "asubmit_as submit_as",
-        "tq.GroupHandle": _HANDLE,
-        "tq.Handlers": "mark_durable",
-        "tq.Job": "of",
-        "tq.MessageBatch": "words",
-        "tq.StreamPage": "ear",
-        "tq.Task": "stands_as",
-        "tq.TaskHandle": _HANDLE,
-        "tq.WorkflowHandle": _HANDLE,
-        "tq.Workflow": "asubmit_as submit_as",
-        "tq.contrib.celery": "Shaped",
-        "tq.contrib.celery.Celery": "has_stand_in",
-        "tq.contrib.django.TqBackend": "save_metadata",
-        "tq.testing.Worker": "notes",
-        "tq.worker.context": "Aside Channel Teller is_last waiting waiting_for_tasks working",
-        "tq.worker.context.Context": _CONTEXT,
-        "tq.worker.handlers": "Loaded adding is_async_callable returns_coroutine",
-        "tq.worker.handlers.Handler": "asks gives_up",
-        "tq.worker.handlers.Handlers": "mark_durable",
-    }.items()
-} | {
-    "tq.AsyncClient.retry_workflow()": {"by"},
-    "tq.Client.retry_workflow()": {"by"},
-    "tq certs ca": _FOLDER,
-    "tq certs issue": _FOLDER,
-    "tq replay": {"--patience", "--patience defaults to '2s'", "--patience takes a value"},
-}
-"""The old and internal names that this release removes, by location. Their members need no entry."""
-CHANGED_DEFAULTS = {
-    "tq.App.embedded()": {"drain defaults to 5"},
-    "tq.Context()": {"max_attempts defaults to 5"},
-    "tq.Retry()": {"max_attempts defaults to 5"},
-    "tq.contrib.django.on_commit()": {"robust defaults to True"},
-    "tq.worker.context.Context()": {"max_attempts defaults to 5"},
-    **{
-        f"tq.testing.{name}.run_until_done()": {"timeout defaults to 36000.0"}
-        for name in ("Inline", "MemoryBroker", "Cluster")
-    },
-}
+REMOVED: dict[str, set[str]] = {}
+"""The names that this release removes, by location. Their members need no entry."""
+CHANGED_DEFAULTS: dict[str, set[str]] = {}
 """The defaults that this release changes. The changelog has an entry for each."""
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
 from tests.integration.cluster.processes import Broker, Sandbox, eventually, start_all
-from tests.integration.upgrade import basic_workload, released, workflow_workload
+from tests.integration.upgrade import basic_workload, workflow_workload
 from tests.integration.upgrade.conftest import Old
 from tests.integration.upgrade.versions import (
     HERE,
@@ -25,21 +25,18 @@ from tests.integration.upgrade.versions import (
     use_version,
 )
 from tq import Client, TaskSpec
-from tq.statemachine.log_formats import OLDEST_LIVE
 
 MIB = 1 << 20
 
 
-def run_apps(
-    sandbox: Sandbox, brokers: str, client: Path | None, worker: Path | None, apps: Sequence[str], arguments: str = ""
-) -> None:
+def run_apps(sandbox: Sandbox, brokers: str, client: Path | None, worker: Path | None, apps: Sequence[str]) -> None:
     """Submit and run the tasks of ``apps``. ``client`` and ``worker`` are release directories, or None for the current
     code.
     """
     for app in apps:
         process = sandbox.worker(brokers, app, path=[*filter(None, [worker]), HERE])
         process.start()
-        run(f"import {app}; {app}.use({arguments})", brokers, client)
+        run(f"import {app}; {app}.use()", brokers, client)
         assert process.stop() == 0, process.tail()
 
 
@@ -63,14 +60,14 @@ class Workloads:
             workflow_workload.finish(client, name, ids)
 
 
-def test_current_broker_resumes_from_released_data(sandbox: Sandbox, old: Old, previous: Old) -> None:
+def test_current_broker_resumes_from_released_data(sandbox: Sandbox, old: Old, tolerant_client: Old) -> None:
     broker = sandbox.broker(SETTINGS)
     use_version(broker, old)
     broker.start_ready()
     run_apps(sandbox, broker.address, old.code, old.code, apps_of(old))
     with subprocess.Popen(
         [sys.executable, HERE / "resuming_workload.py", broker.address, old.workload_kind],
-        env={"PYTHONPATH": str(previous.code), "TQ_BROKERS": broker.address},
+        env={"PYTHONPATH": str(tolerant_client.code), "TQ_BROKERS": broker.address},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -100,8 +97,7 @@ def test_current_client_and_worker_use_previous_broker(sandbox: Sandbox, previou
     broker = sandbox.broker(SETTINGS)
     use_version(broker, previous)
     broker.start_ready()
-    run_apps(sandbox, broker.address, None, None, ["work"])
-    run_apps(sandbox, broker.address, None, None, ["workflow_tasks"], "can_return_workflows=False")
+    run_apps(sandbox, broker.address, None, None, apps_of(previous))
 
 
 def test_previous_client_and_worker_use_current_broker(sandbox: Sandbox, previous: Old) -> None:
@@ -118,15 +114,12 @@ def test_previous_client_and_worker_use_current_broker(sandbox: Sandbox, previou
     run_apps(sandbox, broker.address, code, code, apps_of(previous))
 
 
-@pytest.mark.parametrize("log_format", [12, pytest.param(13, marks=pytest.mark.release)])
-def test_rolling_upgrade_keeps_replicas_identical(
-    sandbox: Sandbox, previous: Old, unpack_release: Callable[[released.Release], Old], log_format: int
-) -> None:
+def test_rolling_upgrade_keeps_replicas_identical(sandbox: Sandbox, previous: Old) -> None:
     """Upgrade with leaders of both versions and one temporary downgrade."""
     nodes, workloads = sandbox.brokers(3, SETTINGS), Workloads()
     brokers = ",".join(node.address for node in nodes)
     n1, n2, n3 = nodes
-    start_cluster(nodes, previous, unpack_release(released.THIRTEENTH) if log_format == 12 else None)
+    start_cluster(nodes, previous)
     with Client(brokers, timeout=WAIT_S) as client:
         worker = sandbox.worker(brokers, "work", path=[previous.code, HERE])
         worker.start()
@@ -142,16 +135,9 @@ def test_rolling_upgrade_keeps_replicas_identical(
             node.start_ready()
 
         make_leader(n1, None)
-        assert read_formats(client) == {log_format}
         restart(n2, None)
         make_leader(n3, previous.code)  # An old leader with a new follower.
-        # On a busy machine, the new node may have won an election.
-        assert (
-            read_formats(client) == {log_format}
-            or "became leader" in n2.log.read_text().rpartition("broker started")[2]
-        )
         make_leader(n2, previous.code)  # A new leader with old followers.
-        eventually("the state is raised", lambda: read_formats(client) == {OLDEST_LIVE}, n2)
         restart(n3, None)
         restart(n2, previous)  # A downgrade is still possible.
         make_leader(n2, None)
@@ -159,6 +145,7 @@ def test_rolling_upgrade_keeps_replicas_identical(
         restart(n2, None)
         make_leader(n1, None)
         workloads.finish(client)
+        assert read_formats(client) == {previous.release.formats}
         assert worker.stop() == 0, worker.tail()
         eventually("all nodes are caught up and idle", lambda: is_caught_up(client), n1)
     for node in nodes:

@@ -18,17 +18,9 @@ from tests.integration.upgrade.suspended import take_effects
 from tests.integration.upgrade.versions import WAIT_S, is_caught_up, read_digest, read_formats, run
 from tq import Client
 from tq.bench.processes import pause_while_alive
-from tq.statemachine.log_formats import OLDEST_LIVE
 
-CASES = [
-    pytest.param(released.PREVIOUS, 13, id="format 13"),
-    pytest.param(released.PREVIOUS, 12, id="format 12", marks=pytest.mark.release),
-    *(
-        pytest.param(release, 13, id=f"histories of {release.commit}")
-        for release in released.RELEASES[released.RELEASES.index(released.FOURTH) : -1]
-    ),
-]
-"""The release of the worker that starts the durable tasks, and the log format of the cluster."""
+AUTHORS = released.RELEASES[released.RELEASES.index(released.FOURTH) :]
+"""The releases whose worker starts the durable tasks."""
 RESULTS = {"timer": b"100", "promise": b"101", "signal": b"101", "child": b"201"}
 """The result of ``busy_shop.held`` for each kind of wait."""
 RESOLUTIONS = {
@@ -124,18 +116,17 @@ def stop(worker: Process) -> None:
     assert worker.stop(WAIT_S) == 0, worker.tail()
 
 
-@pytest.mark.parametrize(("author", "log_format"), CASES)
+@pytest.mark.parametrize("author", AUTHORS, ids=lambda release: f"histories of {release.commit}")
 def test_upgrade_under_load_keeps_suspended_and_paused_tasks(
     sandbox: Sandbox,
     previous: Old,
     unpack_release: Callable[[released.Release], Old],
     author: released.Release,
-    log_format: int,
 ) -> None:
     early = ["early-promise", "early-signal", "early-child"]  # Old workers resume these tasks on upgraded brokers.
     late = [f"late-{wait}" for wait in RESULTS]  # Upgraded workers resume these tasks.
     paused = list(RESOLUTIONS)
-    cluster = Cluster(sandbox, previous, unpack_release(released.THIRTEENTH) if log_format == 12 else None)
+    cluster = Cluster(sandbox, previous)
     with Client(cluster.brokers, timeout=WAIT_S) as client:
         shop = Shop(sandbox, previous, cluster, client)
 
@@ -150,7 +141,7 @@ def test_upgrade_under_load_keeps_suspended_and_paused_tasks(
         old_versions = {node["version"] for node in client.cluster_status()["nodes"]}
 
         # Upgrade the brokers.
-        assert read_formats(client) == {log_format}
+        assert read_formats(client) == {previous.release.formats}
         code, output = cluster.run_roll(cluster.command, meanwhile=lambda: pause_while_alive(shop.load))
         assert code == 0, output
         assert old_versions.isdisjoint(node["version"] for node in client.cluster_status()["nodes"])
@@ -213,7 +204,7 @@ def test_upgrade_under_load_keeps_suspended_and_paused_tasks(
             if process.alive and process not in cluster.nodes:
                 stop(process)
         eventually("all nodes are caught up and idle", lambda: is_caught_up(client), cluster.nodes[0], WAIT_S)
-        assert read_formats(client) == {OLDEST_LIVE}
+        assert read_formats(client) == {previous.release.formats}
     for node in cluster.nodes:
         node.kill()
     assert len({read_digest(sandbox.folder, node) for node in cluster.nodes}) == 1

@@ -24,13 +24,6 @@ SETTINGS = {
 NO_WEB_UI = {"http": {"listen": ""}}
 """Keeps a broker with ``SETTINGS`` from serving its web UI on the default port."""
 WAIT_S = 60.0
-LEAVE_TOMBSTONE = """
-import sys, tq
-with tq.Client(sys.argv[1], timeout=60) as client:
-    id = client.submit("work").id
-    client.cancel(id)
-    client.purge(id)
-"""
 
 
 def use_version(broker: Broker, old: Old | None) -> None:
@@ -57,14 +50,7 @@ def run(program: str, brokers: str, code: Path | None, arguments: Sequence[str] 
     return process.stdout
 
 
-def start_cluster(nodes: Sequence[Broker], version: Old, created_by: Old | None = None) -> None:
-    """Start a cluster with ``version``. If an earlier release has created it, it keeps that release's log format."""
-    if created_by is not None:
-        start_cluster(nodes, created_by)
-        # A cluster that has never had a task would get the newest format immediately.
-        run(LEAVE_TOMBSTONE, ",".join(node.address for node in nodes), created_by.code)
-        for node in nodes:
-            node.kill()
+def start_cluster(nodes: Sequence[Broker], version: Old) -> None:
     for node in nodes:
         use_version(node, version)
     start_all(nodes)

@@ -47,11 +47,10 @@ def nightly() -> str:
     return "done"
 
 
-def use(can_return_workflows: bool = True) -> None:
+def use() -> None:
     """Submit the tasks and check their results."""
     assert group(read.task(url) for url in ("a", "bcd")).submit().results(timeout=30) == [Page("a", 1), Page("bcd", 3)]
-    if can_return_workflows:  # A current worker needs brokers that store plans.
-        assert site.submit(["a", "bcd"]).result(timeout=30) == 4
+    assert site.submit(["a", "bcd"]).result(timeout=30) == 4
     breaks.task("there").on_failure(tell, "ana").submit()
     [rescue] = app.client.list(type=tell.name, limit=1).tasks
     assert app.client.wait(rescue.id, 30).result == b'"ana: there"'

@@ -1,4 +1,4 @@
-"""deploy/install.sh takes over a manual installation of 0.14.0, and a failed upgrade leaves a node that starts."""
+"""deploy/install.sh takes over a manual installation of 0.15.0, and a failed upgrade leaves a node that starts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tq.version import VERSION
 
 pytestmark = [pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason())), pytest.mark.timeout(1_800)]
 
-PREVIOUS_VERSION = "0.14.0"
+PREVIOUS_VERSION = "0.15.0"
 UPGRADE = "deploy/install.sh upgrade broker1"
 # No index has this package, and its source is deleted.
 INSTALL_APPLICATION = """
@@ -41,7 +41,7 @@ def installed() -> Iterator[Machines]:
 
 @pytest.fixture
 def node(installed: Machines) -> Machines:
-    """Return machines of which the first runs a broker and a worker of 0.14.0."""
+    """Return machines of which the first runs a broker and a worker of 0.15.0."""
     installed.exports = ""
     installed.wipe(*HOSTS)
     installed.run("""
@@ -100,7 +100,7 @@ def test_repeat_completes_an_upgrade_that_was_killed_after_the_switch(node: Mach
 
 REJECTIONS = {
     "configuration": (f"echo 'unknown = 1' >> /etc/tq/broker.toml; {UPGRADE}", "rejects /etc/tq/broker.toml"),
-    "dependency": (f"sed -i 's/: tq$/: tq<0.15/' /opt/tq/lib/*/*/shop-*/METADATA; {UPGRADE}", "conflicts with"),
+    "dependency": (f"sed -i 's/: tq$/: tq<0.16/' /opt/tq/lib/*/*/shop-*/METADATA; {UPGRADE}", "conflicts with"),
     "data": (f"install -d -o tq /opt/tq/data; {UPGRADE}", "Move any data"),
     "lock": (f"mkdir /run/tq-install; flock /run/tq-install/lock {UPGRADE}", "another installation"),
 }

@@ -58,8 +58,7 @@ class _Player:
         self._running, self._withdrawn = Counter[str](), set[str]()
         self._action_count, self._is_fixed = 0, False
         self._interrupter = _Interrupter()
-        # 0.14.0 has the current defaults only with this edition.
-        self._app = App(edition=2027, worker_middleware=[self._interrupter] if program.interruption else [])
+        self._app = App(worker_middleware=[self._interrupter] if program.interruption else [])
         self._signal = self._app.signal("message", int)
         self._tasks = self._declare_tasks()
 

@@ -1,4 +1,4 @@
-"""Runs the examples and example projects in the manual of 0.14.0, unchanged, against the current code.
+"""Runs the examples and example projects in the manual of 0.15.0, unchanged, against the current code.
 
 The current manual changes together with the code, so it cannot show that a program that follows an older one still
 works. The current tests run in a copy of the repository that has the old pages. Arguments are passed to pytest.
@@ -21,17 +21,11 @@ from tests.tools.old_manual.broken_examples import BROKEN_EXAMPLES, BrokenExampl
 from tests.tools.old_manual.example_tests import EXAMPLE_TESTS
 from tq.revision import revision
 
-COMMIT = "a8406f34"
-MOVED_PAGES = {
-    "docs/integrations/celery.md": ("docs/integrations/celery.md", "docs/reference/celery.md"),
-    "docs/integrations/django.md": ("docs/integrations/django.md", "docs/reference/django.md"),
-    "docs/integrations/web-ui.md": ("docs/guides/web-ui.md",),
-}
-"""The old pages whose examples the tests now read from another path, by that path."""
+COMMIT = "e5a921d8"
 
 
 def copy_with_old_manual(directory: Path) -> None:
-    """Copy the repository, and replace its pages and example projects. Pages that are newer than 0.14.0 stay."""
+    """Copy the repository, and replace its pages and example projects. Pages that are newer than 0.15.0 stay."""
     directory.chmod(0o755)  # Some tests run tq as another user.
     for name in ("tq", "tests", "cluster", "deploy", "docs"):
         shutil.copytree(ROOT / name, directory / name)
@@ -41,8 +35,6 @@ def copy_with_old_manual(directory: Path) -> None:
     shutil.rmtree(directory / "docs" / "examples")
     for name in ("docs", "README.md"):
         unpack(directory, COMMIT, name)
-    for page, old_pages in MOVED_PAGES.items():
-        (directory / page).write_text("\n".join((directory / old).read_text("utf-8") for old in old_pages), "utf-8")
 
 
 @contextmanager
@@ -66,7 +58,7 @@ def check(tests: Sequence[str], broken: Sequence[BrokenExample], options: Sequen
             status = run(directory, "tests.tools.retry")
     if status:
         return (
-            "an example in the manual of 0.14.0 no longer works. Fix the code. If users gain from the change, add its "
+            "an example in the manual of 0.15.0 no longer works. Fix the code. If users gain from the change, add its "
             "upgrade step to the changelog and to tests/tools/old_manual/broken_examples.py"
         )
     for example in broken:

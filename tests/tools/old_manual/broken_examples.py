@@ -1,4 +1,4 @@
-"""The examples in the manual of 0.14.0 that a later release has broken on purpose."""
+"""The examples in the manual of 0.15.0 that a later release has broken on purpose."""
 
 from __future__ import annotations
 

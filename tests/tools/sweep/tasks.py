@@ -12,7 +12,7 @@ from pydantic import BaseModel
 
 from tq import App, as_completed, group, step
 
-app = App(edition=2027)
+app = App()
 log = logging.getLogger("sweep")
 
 

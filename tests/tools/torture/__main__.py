@@ -16,7 +16,7 @@ parser.add_argument("--nodes", type=int, choices=(1, 3, 5, 7), default=1, help="
 parser.add_argument("--profile", choices=("default", "fast"), default="fast", help="the value of cluster.profile")
 parser.add_argument("--hosts", action="store_true", help="run each process on a simulated host, with TLS and API keys")
 parser.add_argument("--fixed-members", action="store_true", help="do not add, remove, corrupt or rebuild nodes")
-parser.add_argument("--upgrade-from", metavar="COMMIT", help="start with this release (0.14.0 or later), and upgrade")
+parser.add_argument("--upgrade-from", metavar="COMMIT", help="start with this release (0.15.0 or later), and upgrade")
 options = parser.parse_args()
 if options.hosts and (reason := skip_reason()) is not None:
     parser.error(f"--hosts: {reason}")

@@ -26,7 +26,7 @@ RNG = random.Random(f"{os.environ.get('TQ_TORTURE_SEED')}-{os.getpid()}")
 # Short delays make most waits suspend the task and finish in a later run.
 side_channel.SUSPEND_AFTER_MS = RNG.choice((0, 100, 1_000))
 
-app = App(edition=2027)
+app = App()
 allowed = app.promise("allowed", str, queue=ANSWERS)
 delivered = app.promise("delivered", str, queue=ANSWERS)
 
