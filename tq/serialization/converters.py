@@ -33,7 +33,7 @@ from tq.serialization.lossy_containers import find_loss
 from tq.serialization.numpy_scalars import from_array, from_numpy
 from tq.serialization.passive_classes import is_passive_dataclass
 from tq.serialization.roundtrip import find_difference
-from tq.serialization.tags import ENTRIES_TAG, untag
+from tq.serialization.tags import ENTRIES_TAG, SENTINEL_TAG, untag
 from tq.serialization.unchanged import find_change, is_unchanged
 
 NONE: Final = type(None)
@@ -681,26 +681,29 @@ class RecordConverter(ClassConverter):
 
 
 class TypedDictConverter(Converter):
-    """The converter for a ``TypedDict``."""
+    """The converter for a ``TypedDict``. ``extra`` converts its ``extra_items``, and is None if it has none."""
 
     family = dict
 
-    def __init__(self, cls: type, converters: Mapping[str, Converter], required: Iterable[str]) -> None:
+    def __init__(
+        self, cls: type, converters: Mapping[str, Converter], required: Iterable[str], extra: Converter | None
+    ) -> None:
         self._cls = cls
         self._converters = converters
         self._required = sorted(required)
-        self.has_user_class = any(converter.has_user_class for converter in converters.values())
+        self._extra = extra
+        self.has_user_class = any(each.has_user_class for each in (*converters.values(), extra) if each)
 
     def to_json(self, value: Any) -> Any:
         if value.__class__ is not dict:
-            check_instance(value, dict, self._cls.__name__)
+            check_instance(value, (dict, frozendict), self._cls.__name__)
             _check_lossless(value)
         return self._convert_fields(value, lambda converter: converter.to_json)
 
     def coerce(self, value: Any) -> Any:
-        if not isinstance(value, dict) or not value.keys() <= self._converters.keys():
+        if not isinstance(value, dict) or (converters := self._find_converters(value)) is None:
             return value
-        return coerce_dict(value, value, (self._converters[name].coerce(item) for name, item in value.items()))
+        return coerce_dict(value, value, (converters[name].coerce(item) for name, item in value.items()))
 
     def from_json(self, data: Any) -> Any:
         _check_json_type(data, dict, self._cls.__name__)
@@ -710,20 +713,75 @@ class TypedDictConverter(Converter):
         self, entries: dict[str, Any], select_method: Callable[[Converter], Callable[[Any], Any]]
     ) -> dict[str, Any]:
         """Check the keys, and convert each value with the method that ``select_method`` picks from its converter."""
-        if not entries.keys() <= self._converters.keys():
+        if (converters := self._find_converters(entries)) is None:
             raise _unknown_fields_error(entries, self._converters.keys(), self._cls)
         for name in self._required:
             if name not in entries:
                 raise ConversionError(f"the required field {name!r} is missing", format_location(name))
         converted = {}
         for name, value in entries.items():
-            converter = self._converters[name]
+            converter = converters[name]
             converted[name] = (
                 value
                 if value.__class__ in converter.passthrough_types
                 else _convert_child(select_method(converter), value, name)
             )
         return converted
+
+    def _find_converters(self, entries: dict[str, Any]) -> Mapping[str, Converter] | None:
+        """Return a converter for each key, or None if the type does not allow one of the keys."""
+        if entries.keys() <= self._converters.keys():
+            return self._converters
+        if self._extra is None or not _ONLY_STR.issuperset(map(type, entries)):
+            return None
+        return dict.fromkeys(entries, self._extra) | dict(self._converters)
+
+
+class SentinelConverter(Converter):
+    """The converter for a ``sentinel``, which is its own type."""
+
+    def __init__(self, value: Any) -> None:
+        self._value = value
+
+    def to_json(self, value: Any) -> Any:
+        if value is not self._value:
+            raise ConversionError(f"must be {self._value.__name__}, not {short_repr(value)}")
+        return {SENTINEL_TAG: value.__name__}
+
+    def from_json(self, data: Any) -> Any:
+        if data != {SENTINEL_TAG: self._value.__name__}:
+            raise ConversionError(f"must be {self._value.__name__}, not {short_repr(data)}")
+        return self._value
+
+
+class TypeVariableConverter(Converter):
+    """The converter for a type variable that has a default, a bound or constraints.
+
+    Plain JSON is accepted too, because a caller can override a default, and a string is a ``Sequence``.
+
+    Args:
+        is_strict: Whether data that ``declared`` cannot read is an error, as it is after a class has changed.
+        tag: The tag that marks the values of ``declared``, or None. Data without it is then left as it is.
+    """
+
+    def __init__(self, declared: Converter, *, is_strict: bool, tag: str | None) -> None:
+        self._declared, self._is_strict, self._tag = declared, is_strict, tag
+        self.family, self.has_user_class = declared.family, declared.has_user_class
+
+    def to_json(self, value: Any) -> Any:
+        if find_problem(value) is None:
+            return value
+        data = self._declared.to_json(value)
+        return data if self._tag is None else {self._tag: data}
+
+    def coerce(self, value: Any) -> Any:
+        return value if find_problem(value) is None else self._declared.coerce(value)
+
+    def from_json(self, data: Any) -> Any:
+        if self._tag is not None:
+            is_tagged = data.__class__ is dict and data.keys() == {self._tag}
+            return self._declared.from_json(data[self._tag]) if is_tagged else data
+        return self._declared.from_json(data) if self._is_strict or self._declared.can_read(data) else data
 
 
 class ForwardConverter(Converter):

@@ -89,7 +89,7 @@ def find_problem(value: Any, depth: int = 0) -> Problem | None:
     if depth > DEPTH_MAX:
         return Problem("", f"the value is nested deeper than {DEPTH_MAX} levels, or contains itself")
     # Here and below, a subclass is accepted because it comes back as an equal instance of its base class.
-    if isinstance(value, (list, dict)):
+    if isinstance(value, (list, dict, frozendict)):
         if cls is not list and cls is not dict and (loss := find_loss(value)):
             return Problem("", loss)
         return _find_problem_in_list(value, depth) if isinstance(value, list) else _find_problem_in_dict(value, depth)
@@ -113,7 +113,7 @@ def _find_problem_in_list(items: list[Any], depth: int) -> Problem | None:
     return None
 
 
-def _find_problem_in_dict(entries: dict[Any, Any], depth: int) -> Problem | None:
+def _find_problem_in_dict(entries: Mapping[Any, Any], depth: int) -> Problem | None:
     for key in entries:
         if key.__class__ is not str:
             return Problem(

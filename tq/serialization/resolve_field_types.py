@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import re
 import sys
 import typing
 from types import ModuleType
 from typing import Any, Final, get_args, get_origin
+
+import attrs
 
 from tq.serialization.annotations import annotations_of
 from tq.serialization.json_values import ConversionError
@@ -62,13 +65,8 @@ def field_types(hint: Any) -> dict[str, Any]:
             f"{cls.__name__} has a field whose type cannot be found ({error}). Import the type at run time, "
             "not only under `TYPE_CHECKING`"
         )
-        defining_module = sys.modules.get(cls.__module__)
-        is_never_defined = (
-            defining_module is not None
-            and error.name is not None
-            and is_type_checking_only(defining_module, error.name)
-        )
-        raise (ConversionError if is_never_defined else UnresolvedTypeError)(reason) from error
+        is_final = not may_be_defined_later(cls.__module__, error)
+        raise (ConversionError if is_final else UnresolvedTypeError)(reason) from error
     module_names = vars(sys.modules.get(cls.__module__, typing))
     types = {name: _attach_namespace(type_, module_names) for name, type_ in types.items()}
     variables_by_class = _bind_type_variables(hint, {})
@@ -84,15 +82,42 @@ def field_types(hint: Any) -> dict[str, Any]:
     }
 
 
+def extra_items_type(hint: Any) -> Any:
+    """Return the type of the undeclared keys that a ``TypedDict`` allows itself or through a base, or None."""
+    for cls, variables in _bind_type_variables(hint, {}).items():
+        extra = getattr(cls, "__extra_items__", typing.NoExtraItems)
+        if getattr(cls, "__closed__", None) or extra is typing.Never:
+            return None
+        if extra is not typing.NoExtraItems:
+            try:
+                extra = evaluate_annotation(extra, _names_of(cls))
+            except NameError as error:
+                raise UnresolvedTypeError(f"the `extra_items` of {cls.__name__} cannot be found ({error})") from error
+            return substitute_variables(extra, variables)
+    return None
+
+
 def _get_class_hints(cls: type) -> dict[str, Any]:
     """Return the evaluated type annotations of a class, including quoted ones. Raises ``NameError``."""
     try:
         return typing.get_type_hints(cls, include_extras=True)
-    # The module does not contain a class that was defined inside a function. Add the class and its attributes to the
-    # namespace, so that annotations can refer to them.
     except NameError:
-        names = {**vars(cls), **vars(sys.modules.get(cls.__module__, typing)), cls.__name__: cls}
-        return typing.get_type_hints(cls, localns=names, include_extras=True)
+        if not (dataclasses.is_dataclass(cls) or attrs.has(cls)):
+            return typing.get_type_hints(cls, localns=_names_of(cls), include_extras=True)
+    # The missing name may belong to a ``ClassVar``, so evaluate only the fields.
+    fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else attrs.fields(cls)
+    owners = {field.name: _declaring_class(cls, field.name) for field in fields}
+    return {
+        name: evaluate_annotation(annotations[name], _names_of(cls) | _names_of(owner))
+        for name, owner in owners.items()
+        if name in (annotations := annotations_of(owner))
+    }
+
+
+def _names_of(cls: type) -> dict[str, Any]:
+    """Return the names that a class's annotations can use. Its module lacks it if it was defined inside a function."""
+    parameters = {parameter.__name__: parameter for parameter in cls.__type_params__}
+    return {**vars(cls), **vars(sys.modules.get(cls.__module__, typing)), cls.__name__: cls, **parameters}
 
 
 def _bind_type_variables(hint: Any, bindings: dict[Any, TypeVariables]) -> dict[Any, TypeVariables]:
@@ -123,6 +148,12 @@ def substitute_variables(hint: Any, variables: TypeVariables) -> Any:
 
 
 _TYPE_CHECKING_BLOCK: Final = re.compile(r"^if (?:\w+\.)?TYPE_CHECKING:.*\n(?:[ \t].*\n|[ \t]*\n)+", re.MULTILINE)
+
+
+def may_be_defined_later(module_name: str, error: Exception) -> bool:
+    """Return whether the name whose absence has caused ``error`` may still appear in the module."""
+    module, name = sys.modules.get(module_name), getattr(error, "name", None)
+    return module is None or name is None or not is_type_checking_only(module, name)
 
 
 def is_type_checking_only(module: ModuleType, name: str) -> bool:

@@ -5,6 +5,7 @@ Each hint is resolved separately, so that one that only type checkers can see do
 
 from __future__ import annotations
 
+import annotationlib
 import inspect
 import sys
 import typing
@@ -13,7 +14,7 @@ from typing import Any
 
 from tq.serialization.annotations import signature_of
 from tq.serialization.codecs import Hints
-from tq.serialization.resolve_field_types import evaluate_annotation, is_type_checking_only
+from tq.serialization.resolve_field_types import evaluate_annotation, may_be_defined_later
 from tq.serialization.typed_json import UnresolvedHint
 
 
@@ -51,7 +52,7 @@ def _make_optional(hint: Any) -> Any:
 
 
 def _annotation_namespace(function: Callable[..., Any]) -> dict[str, Any]:
-    """Return the names that a function's annotations can use: its module's globals and its closure variables."""
+    """Return the names that a function's annotations can use: its globals, closure variables and type parameters."""
     module = sys.modules.get(getattr(function, "__module__", None) or "")
     names = {} if module is None else dict(vars(module))
     names |= getattr(function, "__globals__", {})
@@ -62,7 +63,7 @@ def _annotation_namespace(function: Callable[..., Any]) -> dict[str, Any]:
                 names[name] = cell.cell_contents
             except ValueError:
                 continue  # The variable is not assigned yet.
-    return names
+    return names | {parameter.__name__: parameter for parameter in getattr(function, "__type_params__", ())}
 
 
 def _resolve_annotation(annotation: Any, namespace: dict[str, Any]) -> Any:
@@ -72,9 +73,6 @@ def _resolve_annotation(annotation: Any, namespace: dict[str, Any]) -> Any:
     try:
         return evaluate_annotation(annotation, namespace)
     except (NameError, AttributeError, SyntaxError, TypeError) as error:
-        text = annotation if isinstance(annotation, str) else getattr(annotation, "__forward_arg__", str(annotation))
-        name = getattr(error, "name", None)
-        module = sys.modules.get(namespace.get("__name__", ""))
-        # A missing name may still be defined later, unless the module defines it only under `if TYPE_CHECKING`.
-        may_resolve_later = module is None or name is None or not is_type_checking_only(module, name)
-        return UnresolvedHint(text, str(error), may_resolve_later)
+        if isinstance(annotation, annotationlib.ForwardRef):
+            annotation = annotation.evaluate(format=annotationlib.Format.STRING)
+        return UnresolvedHint(str(annotation), str(error), may_be_defined_later(namespace.get("__name__", ""), error))

@@ -10,7 +10,9 @@ TAG_PREFIX: Final = "tq:"
 ENTRIES_TAG: Final = TAG_PREFIX + "entries"
 DAYS_TAG: Final = TAG_PREFIX + "days"
 ERROR_TAG: Final = TAG_PREFIX + "error"
-_VALUE_TAGS: Final = frozenset({ENTRIES_TAG, DAYS_TAG, ERROR_TAG})
+SENTINEL_TAG: Final = TAG_PREFIX + "sentinel"
+DEFAULT_TAG: Final = TAG_PREFIX + "default"
+_VALUE_TAGS: Final = frozenset({DEFAULT_TAG, ENTRIES_TAG, DAYS_TAG, ERROR_TAG, SENTINEL_TAG})
 
 
 def tagged_member(data: Any) -> str | None:

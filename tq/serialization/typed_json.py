@@ -44,10 +44,12 @@ from tq.serialization.converters import (
     RecordField,
     ScalarConverter,
     ScalarSubclassConverter,
+    SentinelConverter,
     SequenceConverter,
     SetConverter,
     TupleConverter,
     TypedDictConverter,
+    TypeVariableConverter,
     UntypedConverter,
 )
 from tq.serialization.error_text import class_name, type_name
@@ -60,10 +62,13 @@ from tq.serialization.resolve_field_types import (
     Namespace,
     UnresolvedTypeError,
     evaluate_annotation,
+    extra_items_type,
     field_types,
+    may_be_defined_later,
     substitute_variables,
 )
 from tq.serialization.scalars import LEAF_CONVERTERS
+from tq.serialization.tags import DEFAULT_TAG
 from tq.serialization.unchanged import find_change
 from tq.serialization.union_tags import TaggingUnionConverter
 from tq.serialization.unions import (
@@ -188,9 +193,11 @@ def unwrap_hint(hint: Any) -> Any:
         elif isinstance(hint, typing.NewType):
             hint = hint.__supertype__
         elif _is_alias(hint):
-            hint = substitute_variables(
-                hint.__value__, dict(zip(_alias_parameters(hint), get_args(hint), strict=False))
-            )
+            try:
+                value = hint.__value__
+            except NameError as error:  # Python evaluates an alias on its first use.
+                return UnresolvedHint(type_name(hint), str(error), may_be_defined_later(hint.__module__, error))
+            hint = substitute_variables(value, dict(zip(_alias_parameters(hint), get_args(hint), strict=False)))
         elif hint in (typing.NoReturn, typing.Never, None):
             return NONE
         elif hint is typing.LiteralString:
@@ -296,8 +303,12 @@ class _ConverterBuilder:
         if isinstance(hint, (str, typing.ForwardRef)):
             text = hint if isinstance(hint, str) else hint.__forward_arg__
             return self._build_once(text, lambda: self._build_forward_ref(text))
-        if hint is Any or hint is object or isinstance(hint, typing.TypeVar):
+        if hint is Any or hint is object:
             return UntypedConverter()
+        if isinstance(hint, typing.TypeVar):
+            return self._build_once(hint, partial(self._build_type_variable, hint))
+        if isinstance(hint, sentinel):
+            return SentinelConverter(hint)
         if hint is typing.Self and self._self_type is not None:
             return self.build(self._self_type)
         if is_union(hint):
@@ -317,6 +328,23 @@ class _ConverterBuilder:
                 return self._build_once(hint, partial(build, self, hint, cls))
         name = class_name(hint) if isinstance(hint, type) else type_name(hint)
         raise ConversionError(f"the type {name} cannot be serialized as JSON. {_advice_for_type(cls)}")
+
+    def _build_type_variable(self, variable: Any) -> Converter:
+        """Use the variable's default, bound or constraints. It is untyped if that type cannot be serialized."""
+        built, has_default = self._built.copy(), variable.has_default()
+        try:
+            declared = variable.__default__ if has_default else variable.__bound__
+            if declared is None and variable.__constraints__:
+                declared = typing.Union[variable.__constraints__]  # noqa: UP007 - a tuple of members
+            if declared is None:
+                return UntypedConverter()
+            converter = self.build(evaluate_annotation(declared, vars(sys.modules.get(variable.__module__, typing))))
+        except NameError, ConversionError:
+            self._built = built  # The failed build has left placeholders without a target.
+            return UntypedConverter()
+        # Outside a class, a key keeps the form that a step's argument has without a type hint.
+        tag = DEFAULT_TAG if has_default and (self.options.tag_unions or self._self_type is not None) else None
+        return TypeVariableConverter(converter, is_strict=converter.has_user_class and not has_default, tag=tag)
 
     def _build_once(self, hint: Any, build: abc.Callable[[], Converter]) -> Converter:
         """Build a hint's converter on first use, and return the cached one afterwards.
@@ -385,14 +413,14 @@ class _ConverterBuilder:
         return TupleConverter(type_name(hint), (list, tuple), tuple, [self.build(arg) for arg in args])
 
     def build_mapping(self, hint: Any, cls: type) -> Converter:
-        """Return the converter for a mapping. Subclasses of ``dict`` are rebuilt as such, and others as plain dicts.
+        """Return the converter for a mapping. A ``dict`` or ``frozendict`` keeps its class, and others become dicts.
 
         A ``Counter`` declares only its key type, so its values are untyped.
         """
         args = get_args(hint)
         if issubclass(cls, collections.Counter):
             args = (args[0] if args else Any, Any)
-        factory = cls if issubclass(cls, dict) and cls is not dict else None
+        factory = cls if issubclass(cls, (dict, frozendict)) and cls is not dict else None
         key, item = args or (Any, Any)
         return MappingConverter(type_name(hint), factory, self.build(key), self.build(item))
 
@@ -423,7 +451,8 @@ class _ConverterBuilder:
         for name, type_ in field_types(hint).items():
             if get_origin(type_) in (typing.Required, typing.NotRequired):
                 (required.add if get_origin(type_) is typing.Required else required.discard)(name)
-        return TypedDictConverter(cls, self._build_fields(hint, cls.__annotations__), required)
+        extra = None if (extra_type := extra_items_type(hint)) is None else self.build(extra_type)
+        return TypedDictConverter(cls, self._build_fields(hint, cls.__annotations__), required, extra)
 
     def build_record(self, hint: Any, cls: type) -> Converter:
         """Return the converter for a dataclass or attrs class. Fields without a type hint must be plain JSON."""
