@@ -6,11 +6,14 @@ The app cannot import them when it is created, because they import the module th
 from __future__ import annotations
 
 import importlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from types import ModuleType
 
+from tq.app.lazy_imports import LazyImports
 from tq.app.task import BoundTask
+from tq.calls.interfaces import AppInterface
 from tq.errors import ConfigError, InvalidRequest
+from tq.runtime.frames import current_frames, module_of
 from tq.util.app_loading import is_module_missing
 from tq.util.warn_once import OnceLogger
 
@@ -18,14 +21,16 @@ from tq.util.warn_once import OnceLogger
 class IncludedModules:
     """The modules that one app lists."""
 
-    def __init__(self, app: object, include: Iterable[str]) -> None:
+    def __init__(self, app: AppInterface, include: Iterable[str]) -> None:
         self._app = app
         self._names = _check_names(include)
         self._failed: set[str] = set()
         self._log = OnceLogger()
+        self._lazy_imports = LazyImports()
+        self._creator = next((name for name in map(module_of, current_frames()) if not name.startswith("tq.app.")), "")
 
     def import_all(self) -> None:
-        """Import the modules in order. Their own exceptions propagate.
+        """Import the modules in order, and then the project's lazy imports. The listed modules' exceptions propagate.
 
         Raises ``ConfigError`` if one does not exist, or declares tasks only on other apps.
         """
@@ -37,6 +42,13 @@ class IncludedModules:
                     "so neither those tasks nor their schedules would run. Import this app in that module instead of "
                     "creating a second one. If this app is in the script that you run, move it to its own module."
                 )
+        self._lazy_imports.import_project_modules(self._iter_own_modules())
+
+    def _iter_own_modules(self) -> Iterator[str]:
+        yield self._creator
+        yield from self._names
+        for definition in list(self._app.definitions.values()):
+            yield getattr(definition.function, "__module__", None) or ""
 
     def import_until(self, is_declared: Callable[[], bool]) -> None:
         """Import modules until one has declared a result's type.
