@@ -141,6 +141,7 @@ def cluster_limits() -> str:
         ("Voting nodes", limits.RAFT_VOTERS_MAX),
         ("Queues in use, and separately task types in use", limits.NAMES_MAX),
         ("Schedules", limits.CRONS_MAX),
+        ("Schedules that one app declares with `@app.cron`", limits.CRONS_DECLARED_MAX),
         ("Named limits", limits.NAMED_LIMITS_MAX),
         ("Completion hooks", limits.HOOKS_MAX),
         ("API keys", limits.KEYS_MAX),

@@ -256,3 +256,30 @@ def test_schedule_accepted_by_an_older_version_runs_and_reports_its_fault(monkey
         schedule = broker.client.get_cron("a")
         assert schedule.runs == 3
         assert "@every 90m" in (schedule.fault or "")
+
+
+@pytest.mark.parametrize(("count", "argument_bytes"), [(1_001, 1), (5_000, 1), (220, 60_000)])
+@pytest.mark.slow
+def test_worker_rejects_more_schedules_than_it_can_declare(count: int, argument_bytes: int) -> None:
+    app = App()
+
+    @app.task
+    def report(tenant: str) -> str:
+        return tenant
+
+    for number in range(count):
+        app.cron("@daily", name=f"report-{number}", args=["x" * argument_bytes])(report)
+    with memory_broker() as broker, pytest.raises(ConfigError, match="set_cron"):
+        broker.run(app)
+
+
+@pytest.mark.slow
+def test_worker_declares_the_maximum_number_of_schedules() -> None:
+    app = App()
+    report = app.task(name="report")(lambda: None)
+    for number in range(1_000):
+        app.cron("@daily", name=f"report-{number}", tz="Europe/Berlin", start=START, overlap="queue", jitter=5)(report)
+    with memory_broker() as broker:
+        broker.run(app)
+        broker.advance(1)
+        assert len(broker.client.crons()) == 1_000
