@@ -21,6 +21,7 @@ from tq import (
     WaitTimeout,
     current,
     group,
+    limits,
     step,
 )
 from tq.testing import MemoryBroker, inline, memory_broker
@@ -445,3 +446,20 @@ def test_conflict_of_a_shared_member_suggests_a_wrapper(broker: MemoryBroker) ->
     group([shared, half.task(4)]).submit()
     with pytest.raises(Conflict, match="wrapper task"):
         group([shared, half.task(6)]).submit()
+
+
+@pytest.mark.parametrize("is_in_chain", [False, True])
+def test_group_is_rejected_when_it_is_nested_deeper_than_the_broker_allows(is_in_chain: bool) -> None:
+    nesting = App()
+    leaf = nesting.task(name="leaf")(lambda: 1)
+
+    def nest(inner: Any) -> Any:
+        return group([leaf.task(), inner.then(leaf.task()) if is_in_chain else inner])
+
+    deepest: Any = leaf.task()
+    for _ in range(limits.GROUP_DEPTH_MAX):
+        deepest = nest(deepest)
+    with pytest.raises(InvalidRequest, match="nested"):
+        nest(deepest)
+    with inline(nesting):
+        assert len(deepest.submit().results()) == 2
