@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Generator
+from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import attrs
 
@@ -37,10 +38,24 @@ Effects = Generator[Effect[Any], Any, T]
 """A generator that yields effects and finally returns a ``T``."""
 
 
+CallGuard = Callable[[AppInterface, ClientMethod[..., Any], tuple[Any, ...], dict[str, Any]], Effect[Any] | None]
+CALL_GUARD: Final[ContextVar[CallGuard | None]] = ContextVar("tq_call_guard", default=None)
+"""An integration's hook for the block that submits an app's tasks. It can return an effect that replaces a call."""
+
+
 def client_call[**P, T](
     app: AppInterface, method: ClientMethod[P, T], /, *args: P.args, **kwargs: P.kwargs
 ) -> Effect[T]:
     """Return an effect that calls ``method``, such as ``Client.get``, on the app's client."""
+    if (guard := CALL_GUARD.get()) is not None and (guarded := guard(app, method, args, kwargs)) is not None:
+        return guarded
+    return direct_call(app, method, *args, **kwargs)
+
+
+def direct_call[**P, T](
+    app: AppInterface, method: ClientMethod[P, T], /, *args: P.args, **kwargs: P.kwargs
+) -> Effect[T]:
+    """Like ``client_call``, but without ``CALL_GUARD``."""
     return Effect(
         lambda: getattr(app.client, method.__name__)(*args, **kwargs), partial(app.acall, method, *args, **kwargs)
     )

@@ -29,6 +29,8 @@ from tq.util.seconds import Seconds
 class SimulatedClient(Client):
     """A ``tq.Client`` in a simulation."""
 
+    _is_simulated = True  # An outbox database does not remember this cluster.
+
     def __init__(self, runtime: SimRuntime, history: HistoryRecorder, **options: Any) -> None:
         self._runtime = runtime
         self._history = history

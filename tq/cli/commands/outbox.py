@@ -46,6 +46,12 @@ def outbox(
     drop: Annotated[
         str | None, typer.Option("--drop", metavar="ROW|all", help="Delete one rejected row, or all of them, and exit.")
     ] = None,
+    adopt: Annotated[
+        bool,
+        typer.Option(
+            "--adopt", help="Let this cluster take over the rows of the cluster that had its addresses, and exit."
+        ),
+    ] = False,
     yes: Yes = False,
     log_level: shared.LogLevel = "info",
     log_format: shared.LogFormat = "text",
@@ -65,7 +71,7 @@ def outbox(
     if context.args:
         raise ConfigError("too many arguments: DATABASE must be one argument, such as postgresql://USER@HOST/NAME")
     retry_row, drop_row = admin.parse_row_option("--retry", retry), admin.parse_row_option("--drop", drop)
-    actions = {"--create": create, "--once": once, "--status": status}
+    actions = {"--create": create, "--once": once, "--status": status, "--adopt": adopt}
     admin.check_options(actions | {"--retry": retry is not None, "--drop": drop is not None}, log_level, log_format)
     opened_database = open_database(database)
     if create:
@@ -83,6 +89,9 @@ def outbox(
         rows_description = "all rejected rows" if drop_row == admin.ALL else f"row {drop_row}"
         confirm(context, yes, f"Delete {rows_description}? The tasks will never run.")
         echo(f"rows deleted: {admin.drop(opened_database, drop_row)}")
+    elif adopt:
+        with connect(context, common) as client:
+            echo(admin.adopt(opened_database, client))
     else:
         with connect(context, common) as client:
             relay = Relay(opened_database, client)

@@ -25,7 +25,7 @@ Tasks = list[tuple[str, str | None]]
 """The type of each task, and its ID if it already has one."""
 
 # The outbox has already stored its tasks, so they do not depend on this hook.
-_OUTBOX_HOOK: Final = "tq.contrib.django.outbox.wake_relays"
+_OUTBOX_HOOK: Final = "tq.contrib.outbox.relay.wake_relays"
 _INTERRUPTED: Final = "the submitting task was interrupted during a commit or its hooks"
 _UNSENT: Final[dict[ref[Hook], tuple[int, Tasks]]] = {}
 

@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, nullcontext
+from contextvars import Context
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -20,8 +21,9 @@ import attrs
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.signals import connection_created
 
-from tq.client.operations.outbox import can_await, current_outbox
+from tq.client.operations.outbox import can_await
 from tq.contrib.django.waiting_thread import find_waiting_thread
+from tq.contrib.outbox.lone_rows import has_written_in_postgresql
 from tq.errors import InvalidState
 
 BUSY_S_MAX: Final = 30.0
@@ -82,43 +84,107 @@ def track_connections() -> None:
         _record(connection)
 
 
-def find_enclosing_connections(alias: str) -> list[ConnectionHandle]:
-    """Return the connections to the database ``alias`` whose transactions may enclose the caller, innermost first.
+def find_transaction(alias: str) -> ConnectionHandle | None:
+    """Return the connection of the caller's transaction in the database ``alias``, even that of a ``TestCase``."""
+    handles = (handle for handle in _list_enclosing() if handle.connection.alias == alias)
+    return next((handle for handle in handles if _is_in_transaction(handle.connection)), None)
 
-    The first is the connection that Django gives the caller. A coroutine may also be inside the transaction of its own
-    thread, whose connection Django hides from coroutines, or of a thread that is waiting in ``async_to_sync``.
+
+def list_transactions() -> list[ConnectionHandle]:
+    """Return the connection of the caller's transaction in each database, starting with the default one.
+
+    The transaction of a ``TestCase`` never commits, and does not exist in production, so it does not count by itself.
+    It does precede the others, because a test usually runs only the default database's commit hooks.
     """
-    handles = [ConnectionHandle(connections[alias])]
-    this_thread = threading.current_thread()
-    if _has_event_loop() and (thread_connection := _get_connection(this_thread, alias)) is not None:
-        handles.append(ConnectionHandle(thread_connection, is_hidden=True))
-    thread, executor = find_waiting_thread(is_coroutine=_has_event_loop()) or (this_thread, None)
-    if thread is not this_thread and (callers_connection := _get_connection(thread, alias)) is not None:
-        handles.append(ConnectionHandle(callers_connection, executor))
+    found: dict[str, ConnectionHandle] = {}
+    for handle in _list_enclosing():
+        if handle.connection.alias not in found and _is_in_transaction(handle.connection):
+            found[handle.connection.alias] = handle
+    default = found.pop(DEFAULT_DB_ALIAS, None)
+    others = [handle for handle in found.values() if not _is_test_transaction(handle.connection)]
+    return (
+        others if default is None or (not others and _is_test_transaction(default.connection)) else [default, *others]
+    )
+
+
+def find_awaited_transactions(using: str | None = None) -> list[ConnectionHandle]:
+    """Return the transactions for whose commits ``enqueue`` or ``on_commit`` waits, in one database or in all."""
+    handles = [handle for handle in list_transactions() if using in (None, handle.connection.alias)]
+    alias = using or DEFAULT_DB_ALIAS
+    if not handles and not connections[alias].settings_dict["AUTOCOMMIT"] and not is_autocommit(connections[alias]):
+        return [ConnectionHandle(connections[alias], is_hidden=_has_event_loop())]  # It has not written yet.
     return handles
 
 
-def find_atomic_block() -> ConnectionHandle | None:
-    """Return the default database's connection, if the caller is in an ``atomic`` block of it that has no outbox."""
-    if current_outbox() is None:
-        for handle in find_enclosing_connections(DEFAULT_DB_ALIAS):
-            # The transaction of a `TestCase` never commits, and does not exist in production.
-            if any(not getattr(block, "_from_testcase", False) for block in handle.connection.atomic_blocks):
-                return handle
-    return None
+def is_autocommit(connection: Any) -> bool:
+    """Return whether each statement commits, without opening the connection, which a test may forbid."""
+    return bool(connection.settings_dict["AUTOCOMMIT"] if connection.connection is None else connection.autocommit)
 
 
 def call_with_connection[T](alias: str, action: Callable[[Any], T]) -> T:
     """Call ``action`` with the caller's open connection, or else with a temporary one, as on an event loop."""
     if not _has_event_loop() and connections[alias].connection is not None:
         return action(connections[alias])
+    return call_in_autocommit(alias, action)
 
-    def call() -> T:
-        with closing(connections[alias]) as connection:
-            return action(connection)
 
+def call_in_autocommit[T](alias: str, action: Callable[[Any], T]) -> T:
+    """Call ``action`` with a connection that is outside any transaction. It is the caller's own, if possible."""
+
+    def call_with_temporary() -> T:
+        try:
+            with closing(connections[alias]) as connection:
+                connection.set_autocommit(True)
+                return action(connection)
+        finally:  # The thread may serve no requests, so nothing else would clean up.
+            del connections[alias]
+
+    if not _has_event_loop():
+        own = next((each for each in connections.all(initialized_only=True) if each.alias == alias), None)
+        if own is None:
+            return call_with_temporary()
+        if not own.in_atomic_block and is_autocommit(own):
+            with closing(own) if own.connection is None else nullcontext():
+                return action(own)
     with ThreadPoolExecutor(1) as helper:
-        return helper.submit(call).result()
+        return helper.submit(Context().run, call_with_temporary).result()
+
+
+def _list_enclosing() -> Iterator[ConnectionHandle]:
+    """Yield the connections whose transactions may enclose the caller, innermost first.
+
+    The first are those that Django gives the caller. A coroutine may also be inside the transaction of its own thread,
+    whose connections Django hides from coroutines, or of a thread that is waiting in ``async_to_sync``.
+    """
+    yield from map(ConnectionHandle, connections.all(initialized_only=True))
+    this_thread, is_coroutine = threading.current_thread(), _has_event_loop()
+    if is_coroutine:
+        yield from (ConnectionHandle(connection, is_hidden=True) for connection in _get_connections(this_thread))
+    thread, executor = find_waiting_thread(is_coroutine=is_coroutine) or (this_thread, None)
+    if thread is not this_thread:
+        yield from (ConnectionHandle(connection, executor) for connection in _get_connections(thread))
+
+
+def _is_test_transaction(connection: Any) -> bool:
+    blocks = connection.atomic_blocks
+    return bool(blocks) and all(getattr(block, "_from_testcase", False) for block in blocks)
+
+
+def _is_in_transaction(connection: Any) -> bool:
+    """Return whether a connection is in a transaction, begun by ``atomic()`` or ``set_autocommit(False)``.
+
+    With ``AUTOCOMMIT = False`` in the settings, code that only reads has no reason to commit. Such a connection
+    therefore counts only once it has written, if its database can tell.
+    """
+    if connection.in_atomic_block:
+        return True
+    if (driver := connection.connection) is None or connection.autocommit:
+        return False
+    if connection.settings_dict["AUTOCOMMIT"]:
+        return True
+    if connection.vendor == "postgresql":
+        return has_written_in_postgresql(driver)
+    return bool(getattr(driver, "in_transaction", True))  # sqlite3 begins a transaction only for a write.
 
 
 def _record(connection: Any, **_: Any) -> None:
@@ -127,9 +193,9 @@ def _record(connection: Any, **_: Any) -> None:
         _CONNECTIONS.setdefault(threading.current_thread(), WeakValueDictionary())[connection.alias] = connection
 
 
-def _get_connection(thread: threading.Thread, alias: str) -> Any:
+def _get_connections(thread: threading.Thread) -> list[Any]:
     by_alias = _CONNECTIONS.get(thread)
-    return None if by_alias is None else by_alias.get(alias)
+    return [] if by_alias is None else list(by_alias.values())
 
 
 def _has_event_loop() -> bool:

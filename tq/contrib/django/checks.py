@@ -21,6 +21,7 @@ from tq.contrib.automatic.django_tenants import public_schema
 from tq.contrib.django.backend_options import BACKEND_OPTIONS
 from tq.contrib.django.default_outbox import has_default_outbox
 from tq.contrib.django.discovery import find_imported_tasks
+from tq.contrib.django.outbox_table import UNSUPPORTED_VENDORS
 from tq.contrib.django.real_brokers import is_testing
 from tq.contrib.django.task_options import get_options
 
@@ -45,6 +46,10 @@ def check_outbox_table(**_: Any) -> list[checks.CheckMessage]:
     alias = _find_used_alias()
     if alias not in list(connections) or is_testing() or not may_block_command():
         return []
+    if connections[alias].vendor in UNSUPPORTED_VENDORS:
+        message = f"The outbox does not support {connections[alias].display_name}, which database {alias!r} uses."
+        hint = "Remove TQ_OUTBOX, or set it to a PostgreSQL, MySQL, MariaDB or SQLite database."
+        return [checks.Error(message, hint=hint, id="tq.E002")]
     try:
         if "tq_outbox" in connections[alias].introspection.table_names(include_views=True):
             return []

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from itertools import cycle
 from threading import get_ident
 from typing import Final
@@ -11,10 +12,11 @@ import attrs
 
 from tq import limits
 from tq.calls.interfaces import AppInterface
-from tq.client.operations.outbox import Outbox, OutboxEntry, is_atomic_batch, send
+from tq.client.operations.outbox import OutboxEntry, is_atomic_batch, send
 from tq.client.sync_client import client_method
-from tq.contrib.automatic.django_commits import track_hook
-from tq.contrib.django.async_transactions import ConnectionHandle, find_atomic_block
+from tq.contrib.automatic.django_commits import Tasks, track_hook
+from tq.contrib.django.async_transactions import ConnectionHandle
+from tq.contrib.django.commit_hooks import after_commit
 from tq.contrib.django.real_brokers import reject_if_testing
 from tq.contrib.django.submission import report_unsubmitted
 from tq.errors import TqError
@@ -24,16 +26,13 @@ from tq.util.submission_log import is_in_log_handler
 _send: Final = client_method(send)
 
 
-def find_commit_outbox(app: AppInterface) -> Outbox | None:
-    handle = find_atomic_block()
-    return None if handle is None else _CommitOutbox(app, handle)
-
-
-def send_request(app: AppInterface, entries: list[OutboxEntry], timeout_s: float | None) -> list[TqError | None]:
+def send_request(
+    app: AppInterface, entries: list[OutboxEntry], timeout_s: float | None, waited_ms: int = 0
+) -> list[TqError | None]:
     """Send the entries in one request, and return the error of each, or None if it was delivered."""
     errors: list[TqError | None] = [None] * len(entries)
     parent = entries[0].parent
-    outcomes = _send(app.client, [(entry.data, 0) for entry in entries], timeout_s, parent)
+    outcomes = _send(app.client, [(entry.data, waited_ms) for entry in entries], timeout_s, parent)
     for index, outcome in zip(cycle(range(len(entries))), outcomes):  # An atomic batch has many outcomes.
         if (error := outcome.error) is None:
             continue
@@ -44,43 +43,52 @@ def send_request(app: AppInterface, entries: list[OutboxEntry], timeout_s: float
 
 
 @attrs.frozen
-class _CommitOutbox:
+class CommitOutbox:
     app: AppInterface
-    handle: ConnectionHandle
+    transactions: list[ConnectionHandle]
 
     def write(self, entries: list[OutboxEntry]) -> Awaitable[None] | None:
         def submit_tq_tasks() -> None:  # Django logs a hook's error with the hook's name.
-            self._deliver(entries)
+            send_or_report(self.app, entries)
 
-        caller = get_ident()
+        tasks: Tasks = [(entry.type, entry.id) for entry in entries]
+        return self.transactions[0].run(
+            partial(submit_on_commit, self.transactions, submit_tq_tasks, tasks, get_ident())
+        )
 
-        def register() -> None:
-            owner = caller if self.handle.is_hidden else get_ident()
-            hook = track_hook(submit_tq_tasks, [(entry.type, entry.id) for entry in entries], owner)
-            self.handle.connection.on_commit(hook, robust=True)
 
-        return self.handle.run(register)
+def submit_on_commit(
+    transactions: list[ConnectionHandle], submit: Callable[[], None], tasks: Tasks, caller: int, *, robust: bool = True
+) -> None:
+    """Register a hook whose tasks exist only in memory, and are reported if it is interrupted.
 
-    def _deliver(self, entries: list[OutboxEntry]) -> None:
-        """Send the entries. Log those that fail, and then raise the first error for Django to report."""
-        failures: dict[OutboxEntry, TqError] = {}
-        sent = 0
-        reject_if_testing(self.app)
-        try:
-            for request in split_into_requests(entries):
-                errors = send_request(self.app, request, None)
-                sent += len(request)
-                failures |= {entry: error for entry, error in zip(request, errors, strict=True) if error}
-        except TqError as error:
-            failures |= dict.fromkeys(entries[sent:], error)
-        # A log handler may wait for the same unavailable broker, so a large batch must not log a line for each task.
-        lost: dict[tuple[str, TqError], list[str]] = {}
-        for entry, failure in failures.items():
-            lost.setdefault((entry.type, failure), []).append(entry.id)
-        for (name, failure), ids in lost.items():
-            report_unsubmitted(name, ", ".join(ids), failure)
-        if failures and not is_in_log_handler():  # Django would pass the error to that handler again.
-            raise next(iter(failures.values()))
+    The first transaction's handle must run this function. ``caller`` identifies the thread that has asked it to.
+    """
+    owner = caller if transactions[0].is_hidden else get_ident()
+    hook = track_hook(submit, tasks, owner, is_robust=robust)
+    after_commit([handle.connection for handle in transactions], hook, robust=robust)
+
+
+def send_or_report(app: AppInterface, entries: list[OutboxEntry]) -> None:
+    """Send the entries. Log those that fail, and then raise the first error for Django to report."""
+    failures: dict[OutboxEntry, TqError] = {}
+    sent = 0
+    reject_if_testing(app)
+    try:
+        for request in split_into_requests(entries):
+            errors = send_request(app, request, None)
+            sent += len(request)
+            failures |= {entry: error for entry, error in zip(request, errors, strict=True) if error}
+    except TqError as error:
+        failures |= dict.fromkeys(entries[sent:], error)
+    # A log handler may wait for the same unavailable broker, so a large batch must not log a line for each task.
+    lost: dict[tuple[str, TqError], list[str]] = {}
+    for entry, failure in failures.items():
+        lost.setdefault((entry.type, failure), []).append(entry.id)
+    for (name, failure), ids in lost.items():
+        report_unsubmitted(name, ", ".join(ids), failure)
+    if failures and not is_in_log_handler():  # Django would pass the error to that handler again.
+        raise next(iter(failures.values()))
 
 
 def split_into_requests(entries: list[OutboxEntry]) -> list[list[OutboxEntry]]:

@@ -17,7 +17,7 @@ from django.tasks import task_backends
 from tq.client.sync_client import Client
 from tq.contrib.django.outbox import get_outbox_alias
 from tq.contrib.outbox import redact_urls
-from tq.contrib.outbox.database import Database
+from tq.contrib.outbox.database import Database, join_label
 from tq.contrib.outbox.postgresql import NoResponse, Watchdog, build_timeout_parameter, execute, isolated_transaction
 from tq.contrib.outbox.relay import Relay
 from tq.contrib.outbox.sqlite import decode_text
@@ -57,8 +57,13 @@ class DjangoDatabase(Database):
         return connections[self._alias]
 
     @property
-    def is_postgresql(self) -> bool:
-        return bool(self._wrapper.vendor == "postgresql")
+    def vendor(self) -> str:
+        return str(self._wrapper.vendor)
+
+    @property
+    def label(self) -> str:
+        config = self._wrapper.settings_dict
+        return join_label(config["NAME"] or self._alias, config["HOST"], config["PORT"])
 
     @property
     def _is_in_callers_transaction(self) -> bool:

@@ -11,8 +11,9 @@ from typing import Final
 
 import attrs
 
-from tq.contrib.outbox.database import Backlog, Database, count_rejected, measure_backlog, use_database
-from tq.contrib.outbox.destinations import RECHECK_MS, split_type
+from tq.client.sync_client import Client
+from tq.contrib.outbox.database import Backlog, Database, measure_backlog, use_database
+from tq.contrib.outbox.destinations import RECHECK_MS, Destinations, split_type
 from tq.contrib.outbox.redact_urls import quote_safely
 from tq.contrib.outbox.relay import Relay, log
 from tq.contrib.outbox.relay_lease import LEASE_MS
@@ -90,7 +91,7 @@ def describe_brokers(brokers: str) -> str:
     """Return the end of a sentence about a waiting row that was submitted for these addresses."""
     return (
         f"was submitted for the brokers {brokers}, and only a relay for that cluster sends it. If those are the wrong "
-        "brokers, correct them in the submitting program"
+        "brokers, correct them in the submitting program. If a new cluster has replaced that one, use `--adopt`"
     )
 
 
@@ -126,7 +127,6 @@ def read_status(database: Database) -> OutboxStatus:
     """Read the status. Raises ConfigError if the database is unavailable or has no outbox tables."""
     with use_database(database), database.read_only():
         backlog = measure_backlog(database)
-        rejected_count = count_rejected(database)
         rows = database.run(
             "SELECT seq, task, type, queue, created_ms, error FROM tq_outbox WHERE error IS NOT NULL "
             f"ORDER BY seq LIMIT {SHOWN_MAX}"
@@ -146,13 +146,14 @@ def read_status(database: Database) -> OutboxStatus:
     ]
     brokers = next((read_brokers(type_column) for (type_column,) in oldest_rows), None)
     return OutboxStatus(
-        backlog.count, backlog.oldest_s, rejected_count, rejected_rows, active_relay, recent_relay, brokers
+        backlog.count, backlog.oldest_s, backlog.rejected, rejected_rows, active_relay, recent_relay, brokers
     )
 
 
 def find_relay(database: Database, within_ms: int = 0) -> str | None:
     """Return the relay that holds the lease, or has held it that recently. The caller opens the transaction."""
-    holders = database.run("SELECT holder FROM tq_outbox_relay WHERE until_ms > ?", RealClock().wall_ms() - within_ms)
+    query = "SELECT holder FROM tq_outbox_relay WHERE id = 1 AND until_ms > ?"
+    holders = database.run(query, RealClock().wall_ms() - within_ms)
     return next((escape_unprintable(name) for (name,) in holders), None)
 
 
@@ -178,6 +179,13 @@ def drop(database: Database, row: int) -> int:
     ``row`` is a row number, or ``ALL`` for all rejected rows. Raises NotFound or ConfigError.
     """
     return _change_rejected_rows(database, "DELETE FROM tq_outbox", row)
+
+
+def adopt(database: Database, client: Client) -> str:
+    """Assign the rows for the client's addresses to its cluster, and describe the result. Raises TqError."""
+    with use_database(database):
+        addresses = escape_unprintable(", ".join(Destinations(database).adopt(client)))
+    return f"the rows for {addresses} now belong to cluster {client.cluster_id}"
 
 
 def _change_rejected_rows(database: Database, sql: str, row: int) -> int:

@@ -11,6 +11,7 @@ from typing import Any, Final
 import attrs
 
 from tq.client.operations.outbox import OutboxEntry
+from tq.contrib.outbox.database import MYSQL_MISSING_TABLE, read_mysql_code
 from tq.contrib.outbox.destinations import join_type
 from tq.system import RealClock
 
@@ -20,14 +21,13 @@ CREATE_REMEDY: Final = "run `tq outbox DATABASE --create`."
 _MISSING_TABLE_CODES: Final = frozenset({"42P01", "SQLITE_ERROR"})  # SQLite has only its generic code for this.
 
 
-def build_rows(submissions: list[OutboxEntry]) -> Rows:
+def build_rows(submissions: list[OutboxEntry], created_ms: int) -> Rows:
     """Return one row of the outbox table for each submission, with its values in the order of ``COLUMNS``.
 
     The ``type`` column holds both the task type and the addresses of the brokers that should receive the task.
     """
-    now_ms = RealClock().wall_ms()
     return [
-        (entry.id, join_type(entry.type, entry.destination, entry.parent), entry.queue, now_ms, entry.data)
+        (entry.id, join_type(entry.type, entry.destination, entry.parent), entry.queue, created_ms, entry.data)
         for entry in submissions
     ]
 
@@ -39,7 +39,7 @@ class TableOutbox:
     insert_rows: Callable[[Rows], Awaitable[None] | None]
 
     def write(self, submissions: list[OutboxEntry]) -> Awaitable[None] | None:
-        return self.insert_rows(build_rows(submissions))
+        return self.insert_rows(build_rows(submissions, RealClock().wall_ms()))
 
 
 def _build_insert(placeholders: Sequence[str]) -> str:
@@ -60,14 +60,15 @@ def explain_missing_table(remedy: str) -> Iterator[None]:
         # SQLAlchemy and Django wrap the driver's error, which has the code.
         sources = (error, getattr(error, "orig", error.__cause__))
         names = ("sqlstate", "pgcode", "sqlite_errorname")
-        if any(getattr(source, name, None) in _MISSING_TABLE_CODES for source in sources for name in names):
+        is_missing = any(getattr(source, name, None) in _MISSING_TABLE_CODES for source in sources for name in names)
+        if is_missing or any(source and read_mysql_code(source) == MYSQL_MISSING_TABLE for source in sources):
             error.add_note(f"If the table tq_outbox is missing, {remedy}")
         raise
 
 
-def insert_with_cursor(connection: Any, rows: Rows, remedy: str = CREATE_REMEDY) -> None:
-    """Insert through a psycopg, psycopg2 or Django connection. ``remedy`` says how to create a missing table."""
-    with explain_missing_table(remedy), connection.cursor() as cursor:
+def insert_with_cursor(connection: Any, rows: Rows) -> None:
+    """Insert through a psycopg or psycopg2 connection."""
+    with explain_missing_table(CREATE_REMEDY), connection.cursor() as cursor:
         cursor.executemany(_choose_statement(cursor), rows)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+from contextlib import closing, suppress
 from typing import Any, Final
 
 from tq.contrib.outbox.inserts import Rows, insert_with_async_cursor, insert_with_cursor, insert_with_sqlite3
@@ -24,21 +25,47 @@ def lone_rows_error() -> InvalidState:
     )
 
 
+def has_begun_in_sqlite(connection: Any) -> bool:
+    """Return whether the program has begun a transaction on a sqlite3 connection, explicitly or by writing."""
+    if not connection.in_transaction or getattr(connection, "autocommit", None) is not False:
+        return bool(connection.in_transaction)
+    # With `autocommit=False`, a transaction is always open. sqlite3 does not expose `sqlite3_txn_state`, but SQLite
+    # documents that a backup cannot take a step while its source connection is writing.
+    statuses: list[int] = []
+
+    def stop(status: int, *_: int) -> None:
+        statuses.append(status)
+        raise StopIteration
+
+    with closing(sqlite3.connect(":memory:")) as target, suppress(StopIteration):
+        connection.backup(target, pages=1, progress=stop)
+    return statuses[0] in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
+
+
+def has_written_in_postgresql(connection: Any) -> bool:
+    """Return whether a psycopg or psycopg2 connection has an open transaction that has written, or that has failed."""
+    if (status := connection.info.transaction_status) != _IN_TRANSACTION:
+        return bool(status != _IDLE)
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT txid_current_if_assigned()")
+        return cursor.fetchone()[0] is not None
+
+
 class SqliteWriter:
-    """Inserts through a sqlite3 connection, which begins a transaction only for a write."""
+    """Inserts through a sqlite3 connection."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
         self._lone_total: int | None = None  # The connection's count of changes, while all are the outbox's.
 
     def insert(self, rows: Rows) -> None:
-        is_alone = not self._connection.in_transaction or self.is_alone()
+        is_alone = self.is_alone() or not has_begun_in_sqlite(self._connection)
         insert_with_sqlite3(self._connection, rows)
         self._lone_total = self._connection.total_changes if is_alone else None
 
     def is_alone(self) -> bool:
         try:
-            return self._connection.total_changes == self._lone_total and self._connection.in_transaction
+            return self._connection.total_changes == self._lone_total and has_begun_in_sqlite(self._connection)
         except sqlite3.ProgrammingError:  # The block has closed the connection.
             return False
 

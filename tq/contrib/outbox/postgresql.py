@@ -15,7 +15,7 @@ from importlib import import_module
 from typing import Any, Final
 
 from tq.contrib.outbox import redact_urls
-from tq.contrib.outbox.database import Database
+from tq.contrib.outbox.database import Database, join_label
 from tq.errors import ConfigError
 from tq.system import RealClock
 
@@ -189,8 +189,15 @@ class Postgresql(Database):
         self._watchdog = Watchdog(lambda: self._connection)
 
     @property
-    def is_postgresql(self) -> bool:
-        return True
+    def vendor(self) -> str:
+        return "postgresql"
+
+    @property
+    def label(self) -> str:
+        if self._has_ambiguous_password:  # The other parts of the address may contain some of it.
+            return "PostgreSQL"
+        get = self._parameters.get
+        return join_label(get("dbname", "PostgreSQL"), get("host"), get("port"))
 
     def _connect(self) -> Any:
         # Disable psycopg's prepared statements, because a pooler such as PgBouncer may share the server connection.

@@ -15,17 +15,20 @@ IDs, so the brokers recognize the duplicates.
 Two alternatives were rejected. Locking rows while they are sent keeps a transaction open during a broker outage, which
 blocks VACUUM, and relays that share rows lose their order. Waking the relay with NOTIFY takes a server-wide lock in
 each of the application's commits and rules out two-phase commit, so the relay polls. It polls fastest just after it
-has sent rows, and slows down gradually while it finds none.
+has sent rows, and slows down gradually while it finds none. While the table is empty, only one of several equivalent
+relays polls it (``polling_lease.py``). That relay also reports the table's state to the brokers.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import os
 import socket
 import threading
 import traceback
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cache
 from itertools import takewhile
 from types import TracebackType
@@ -39,13 +42,20 @@ from tq.client.operations.outbox import (
     is_independent,
     memory_window_ms,
     read_row,
+    report_outbox,
     send,
     send_independent,
 )
 from tq.client.operations.submits import find_rejection_cause
 from tq.client.sync_client import Client, client_method
 from tq.client.unknown_outcome import is_outcome_unknown
-from tq.contrib.outbox.conflicts import is_obsolete, repeats_replaced_task, with_existing_payloads
+from tq.contrib.outbox.conflicts import (
+    has_relative_times,
+    is_obsolete,
+    is_purged,
+    repeats_replaced_task,
+    with_existing_payloads,
+)
 from tq.contrib.outbox.database import Database, is_missing_table, measure_backlog, use_database
 from tq.contrib.outbox.destinations import (
     RECHECK_MS,
@@ -55,10 +65,11 @@ from tq.contrib.outbox.destinations import (
     split_type,
     without_parent,
 )
+from tq.contrib.outbox.polling_lease import PollingLease
 from tq.contrib.outbox.postgresql import DROP_TRIGGER, has_notify_trigger
 from tq.contrib.outbox.redact_urls import quote_safely
-from tq.contrib.outbox.relay_lease import HANDOVER_AFTER_MS, LEASE_MS, Lease
-from tq.contrib.outbox.rows import COLUMNS, Row, escape_unprintable
+from tq.contrib.outbox.relay_lease import HANDOVER_AFTER_MS, HOLDER_CHARS_MAX, IDLE_MS, LEASE_MS, Lease
+from tq.contrib.outbox.rows import COLUMNS, Row, count_waited_ms, escape_unprintable
 from tq.contrib.outbox.tables import open_database
 from tq.errors import (
     Backpressure,
@@ -79,6 +90,7 @@ from tq.limits import BATCH_TASKS_MAX, MIB
 from tq.model.key_errors import is_key_conflict
 from tq.system import RealClock, RealRandom
 from tq.util.seconds import Seconds, as_seconds
+from tq.worker.outbox_relay import OutboxReading
 
 log = logging.getLogger("tq.outbox")
 
@@ -94,6 +106,12 @@ QUIET_POLL_FRACTION: Final = 0.04
 """The polling interval as a fraction of the time since the relay last sent a row. It is at least ``BUSY_POLL_S``."""
 HANDOVER_POLL_S: Final = 0.1
 """The longest polling interval while a relay waits for the lease that it has requested."""
+MEASURE_INTERVAL_MS: Final = 5_000
+"""The interval between two measurements, between two reports, and between two polls of a relay that stands by."""
+MEASURE_INTERVAL_MS_MAX: Final = 60_000
+MEASURE_TIME_FRACTION: Final = 0.01
+"""The most time that a relay spends counting rows, because every relay counts them and a backlog can be huge."""
+REPORT_TIMEOUT_S: Final = 1.5
 RETRY_S: Final = 1.0
 BACKOFF_S_MAX: Final = 5.0
 STOP_S: Final = 8.0
@@ -113,6 +131,12 @@ TASK_REJECTIONS: Final = (InvalidRequest, PayloadTooLarge, Unsupported, NotFound
 _send = client_method(send)
 _send_independent = client_method(send_independent)
 _fetch_deduplication_window_ms = client_method(memory_window_ms)
+_report = client_method(report_outbox)
+
+
+def wake_relays() -> None:
+    for relay in list(RUNNING_RELAYS):
+        relay.wake()
 
 
 class Relay:
@@ -144,7 +168,7 @@ class Relay:
         self._poll_interval_s = min(every, POSTGRESQL_POLL_S) if self._database.is_postgresql else every
         self._clock = RealClock()
         # A unique name, under which this relay holds the lease in the database.
-        self._name = f"{socket.gethostname()}-{os.getpid()}-{RealRandom().bytes(4).hex()}"[:255]
+        self._name = f"{socket.gethostname()}-{os.getpid()}-{RealRandom().bytes(4).hex()}"[:HOLDER_CHARS_MAX]
         self._woken = threading.Event()
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
@@ -161,12 +185,21 @@ class Relay:
         self._last_sent_ms: int | None = None  # The monotonic time of the last batch that settled a row.
         # For how long each queue is skipped the next time that it is full.
         self._queue_backoff_ms: dict[str, int] = {}
-        self._destinations = Destinations()  # Checks whether the broker addresses in a row belong to this cluster.
+        self._destinations = Destinations(self._database)  # Checks whether a row's addresses belong to this cluster.
         # The `type` values of rows for other clusters, and until when those rows are skipped.
         self._other_cluster_types: dict[str, int] = {}
         self._broker_failures = 0  # consecutive failures
         self._is_failing = False
         self._is_schema_checked = False
+        self._is_serializable = False  # Whether that is the database's default isolation level.
+        self._is_idle = False  # Whether the last poll has found no row.
+        # SQLite has no server to relieve, and a renewal's write lock could make the application's transactions fail.
+        self._shares_polling = self._database.vendor != "sqlite" and self._poll_interval_s < MEASURE_INTERVAL_MS / 1000
+        self._polling: PollingLease | None = None  # Created when the cluster has been identified.
+        self._reading: OutboxReading | None = None
+        self._next_reading_ms = 0
+        self._next_check_in_ms = 0
+        self._has_check_in_failed = False
         self._writer_grace_ms = 0
         self._logged_ms: dict[str, int] = {}  # when each recent problem was last logged
 
@@ -197,7 +230,7 @@ class Relay:
                     self._woken.wait(pause_s)
                     self._woken.clear()
         finally:
-            self._shut_down()
+            self._shut_down(reports=not self._is_failing)
 
     def stop(self) -> None:
         """Stop after the current batch. This does not wait, and any thread or signal handler may call it."""
@@ -257,27 +290,30 @@ class Relay:
             BrokerUnavailable, Backpressure, Unauthenticated, PermissionDenied: the brokers accept no tasks now.
             ConfigError: the database is unavailable or has no outbox tables.
         """
-        handled = 0
+        handled, is_complete = 0, False
         with use_database(self._database):
             try:
                 while (count := self._send_batch()) is not None:
                     handled += count
+                is_complete = True
             except self._database.errors:
                 # ``_shut_down`` must not use the failed database to release the lease.
                 self._lease.forget()
                 raise
             finally:
-                self._shut_down()
+                self._shut_down(reports=is_complete)
         return handled
 
-    def _shut_down(self) -> None:
-        """Store the last batch's outcome, and release the lease so that no relay has to wait for it to expire."""
+    def _shut_down(self, *, reports: bool = False) -> None:
+        """Store the last batch's outcome, and release the leases so that no relay has to wait for them to expire."""
         try:
             if self._lease.is_held or self._lease.is_requested:
                 with self._database.transaction():
                     self._store_outcomes()
                     self._lease.release()
                 self._clear_outcomes()
+            if reports:
+                self._sign_off()
         except self._database.errors as error:
             log.warning("%s. The last batch will be sent again", self._database.describe(error))
         finally:
@@ -300,6 +336,7 @@ class Relay:
                 # Use a cheap request to check that the brokers are back, before any row is marked as possibly sent.
                 _fetch_deduplication_window_ms(self._client, SEND_TIMEOUT_S)
             self._check_schema()
+            self._check_in()
             settled_count = self._send_batch()
             is_waiting_for_lease = settled_count is None and self._request_lease()
         except TqError as error:
@@ -339,18 +376,25 @@ class Relay:
 
     def _choose_pause_s(self) -> float:
         """Return the time until the next poll. The more recently the relay sent a row, the sooner it expects one."""
-        if self._last_sent_ms is None:
-            return self._poll_interval_s
-        quiet_s = (self._clock.monotonic_ms() - self._last_sent_ms) / 1000
-        return min(self._poll_interval_s, max(BUSY_POLL_S, quiet_s * QUIET_POLL_FRACTION))
+        quiet_ms = math.inf if self._last_sent_ms is None else self._clock.monotonic_ms() - self._last_sent_ms
+        if quiet_ms > IDLE_MS and self._may_stand_by():
+            return MEASURE_INTERVAL_MS / 1000
+        return min(self._poll_interval_s, max(BUSY_POLL_S, quiet_ms / 1000 * QUIET_POLL_FRACTION))
+
+    def _may_stand_by(self) -> bool:
+        """Return whether frequent polls are needless, because another relay makes them or the brokers are away."""
+        return self._shares_polling and (self._polling is None or not self._polling.is_held)
 
     def _observe(self) -> None:
-        """Let a subclass read the database before each batch, also while the brokers are unavailable."""
+        """Read the database before each batch, also while the brokers are unavailable."""
+        if self._clock.monotonic_ms() >= self._next_reading_ms:
+            self._measure()
 
     def _disconnect(self) -> None:
         """Close the database connection after an error, and discard the state that a failover could invalidate."""
         # A shutdown must not wait for the failed database only to release the lease.
         self._lease.forget()
+        self._is_idle = False
         self._rejected = {}  # The row numbers may be reused after a failover. The rows will be rejected again.
         self._database.close()
 
@@ -372,10 +416,11 @@ class Relay:
             return f"Also, {self._database.describe(error)}"
 
     def _check_schema(self) -> None:
-        """Warn once if the PostgreSQL outbox table still has the NOTIFY trigger of tq 0.3.0."""
+        """Read PostgreSQL's default isolation level, and warn if the table has the NOTIFY trigger of tq 0.3.0."""
         if self._is_schema_checked or not self._database.is_postgresql:
             return
         with self._database.read_only():
+            self._is_serializable = self._database.run("SHOW default_transaction_isolation")[0][0] == "serializable"
             if has_notify_trigger(self._database):
                 log.warning(
                     "table tq_outbox has the NOTIFY trigger of tq 0.3.0, which serializes commits that submit tasks "
@@ -384,6 +429,73 @@ class Relay:
                     DROP_TRIGGER,
                 )
         self._is_schema_checked = True
+
+    # ---- measuring and reporting ---------------------------------------------------------------------
+
+    def _glance(self) -> AbstractContextManager[None]:
+        """Open a block for the routine queries of a poll.
+
+        PostgreSQL's transaction adds six statements, so an idle relay omits it. It returns after an error, for its
+        timeouts, and stays if serializable reads could abort the application's transactions.
+        """
+        return nullcontext() if self._is_idle and not self._is_serializable else self._database.read_only()
+
+    def _measure(self) -> None:
+        started_ms, reading = self._clock.monotonic_ms(), None
+        try:
+            with self._glance():
+                backlog = measure_backlog(self._database)
+                reading = OutboxReading(backlog.count, backlog.oldest_s, backlog.rejected)
+        finally:
+            self._reading, now_ms = reading, self._clock.monotonic_ms()
+            pause_ms = 0 if reading is None else round((now_ms - started_ms) / MEASURE_TIME_FRACTION)
+            self._next_reading_ms = now_ms + min(max(MEASURE_INTERVAL_MS, pause_ms), MEASURE_INTERVAL_MS_MAX)
+            self._next_check_in_ms = 0  # Report the measurement immediately.
+
+    def _check_in(self) -> None:
+        """Report the latest measurement and renew the lease for polling, unless another relay holds that lease."""
+        if self._clock.monotonic_ms() < self._next_check_in_ms:
+            return
+        self._next_check_in_ms = self._clock.monotonic_ms() + MEASURE_INTERVAL_MS
+        self._has_check_in_failed = False
+        try:
+            client = self._client
+            if self._polling is None or self._polling.cluster_id != client.cluster_id:
+                key = client.who_am_i(timeout=REPORT_TIMEOUT_S)
+                self._destinations.introduce(client)
+                rights = repr((sorted(key.permissions), sorted(key.queues)))
+                self._polling = PollingLease(self._database, self._name, client.cluster_id, rights)
+            with self._glance():
+                if self._shares_polling and not self._polling.is_available():
+                    return
+            self._report()
+        except TqError as error:  # If this also keeps rows from being sent, that failure is logged.
+            log.debug("cannot report the outbox to the brokers: %s", error.message)
+            self._has_check_in_failed = True
+            return
+        if self._shares_polling:
+            with self._database.transaction():
+                self._polling.acquire()
+
+    def _sign_off(self) -> None:
+        """Hand the polling over, and report what this relay leaves behind, because it may be the only one."""
+        if self._polling is not None and self._polling.is_held:
+            with self._database.transaction():
+                self._polling.release()
+        try:
+            if self._client.cluster_id is not None and not self._has_check_in_failed:  # An outage must not delay this.
+                self._measure()
+                self._report()
+        except TqError as error:
+            log.debug("cannot report the outbox to the brokers: %s", error.message)
+
+    def _report(self) -> None:
+        if (reading := self._reading) is None:
+            return
+        fields = escape_unprintable(self._database.label), reading.waiting, round(reading.oldest_s * 1000)
+        is_foreign = reading.waiting > 0 and self._destinations.is_displaced
+        with suppress(Unsupported, PermissionDenied):  # The brokers are older than 0.16.0, or the key may not submit.
+            _report(self._client, *fields, reading.rejected, is_foreign=is_foreign, timeout=REPORT_TIMEOUT_S)
 
     # ---- reading and updating rows -------------------------------------------------------------------
 
@@ -447,7 +559,7 @@ class Relay:
         query = (
             f"SELECT sent_ms, created_ms FROM tq_outbox WHERE {self._build_sendable_condition()} ORDER BY seq LIMIT 1"
         )
-        with self._database.read_only():
+        with self._glance():
             oldest = self._database.run(query, *self._list_skipped_values())
             sent_ms, created_ms = oldest[0] if oldest else (None, None)
             since_ms = created_ms if sent_ms is None else sent_ms
@@ -455,6 +567,7 @@ class Relay:
             # Django's default outbox inserts marked rows, and sends them right after the commit.
             is_left_to_writer = sent_ms == created_ms and 0 <= age_ms < self._writer_grace_ms
             has_work = bool(oldest) and not is_left_to_writer and self._lease.is_available()
+        self._is_idle = not oldest
         # The lease holder sends the oldest rows first, so it must be skipping a row that has waited for seconds.
         self._is_holder_skipping_rows = not has_work and age_ms >= HANDOVER_AFTER_MS
         return has_work
@@ -683,6 +796,13 @@ class Relay:
             if (data := with_existing_payloads(client, row.data, items, timeout)) is not None:
                 self._send_request([attrs.evolve(row, data=data)])
                 return
+            if not row.is_first_attempt and has_relative_times(row.data):  # An earlier attempt had longer times.
+                if row.waited_ms != (first_waited_ms := count_waited_ms(row.created_ms, row.sent_ms)):
+                    self._send_request([attrs.evolve(row, waited_ms=first_waited_ms)])
+                    return
+                if is_purged(client, row.task, timeout):
+                    self._delivered.append(row)
+                    return
         # If the brokers rejected the row's only attempt, the row must not stay marked as possibly sent.
         if row.is_first_attempt and not is_outcome_unknown(error):
             self._certainly_unsent.append(row)

@@ -7,6 +7,7 @@ a relay whose rows are being skipped writes its name into row 2. The holder then
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from typing import Final
 
 from tq.contrib.outbox.database import Database
@@ -19,6 +20,19 @@ IDLE_MS: Final = 1_000
 """How long a relay keeps the lease after its last row, so that the other relays do not compete for the next one."""
 HANDOVER_AFTER_MS: Final = 2_000
 """How long a row waits before a relay requests the lease for it, and how long a holder may ignore such a request."""
+HOLDER_CHARS_MAX: Final = 255
+
+
+def hash_to_id(text: str) -> int:
+    """Return an ID for another row of the table. It fits a 32-bit column, and differs from those of the lease."""
+    digest = blake2b(text.encode(errors="backslashreplace"), digest_size=4).digest()
+    return max(_REQUEST_ROW + 1, int.from_bytes(digest) >> 1)
+
+
+def build_insert(vendor: str) -> str:
+    """Return the statement that inserts a row's ID, holder and expiry, unless another relay has just inserted it."""
+    into = "INTO tq_outbox_relay (id, holder, until_ms) VALUES (?, ?, ?)"
+    return f"INSERT IGNORE {into}" if vendor in ("mysql", "tidb") else f"INSERT {into} ON CONFLICT DO NOTHING"
 
 
 class Lease:
@@ -127,10 +141,7 @@ class Lease:
         self._run("UPDATE tq_outbox_relay SET until_ms = ? WHERE id = 1 AND holder = ?", until_ms, self._name)
 
     def _read_holders(self) -> dict[int, str]:
-        return dict(self._run("SELECT id, holder FROM tq_outbox_relay"))
+        return dict(self._run("SELECT id, holder FROM tq_outbox_relay WHERE id IN (1, 2)"))
 
     def _insert(self, row: int, until_ms: int) -> None:
-        statement = "INSERT INTO tq_outbox_relay (id, holder, until_ms) VALUES (?, ?, ?)"
-        if self._database.is_postgresql:  # Unlike in SQLite, an update of no rows has not locked out other relays.
-            statement += " ON CONFLICT DO NOTHING"
-        self._run(statement, row, self._name, until_ms)
+        self._run(build_insert(self._database.vendor), row, self._name, until_ms)

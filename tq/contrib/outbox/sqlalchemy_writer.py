@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -16,6 +17,7 @@ from sqlalchemy.orm import Session, SessionTransactionOrigin
 
 from tq.client.operations.outbox import OUTBOX_PROVIDERS, Outbox
 from tq.contrib.outbox.inserts import COLUMNS, CREATE_REMEDY, Rows, TableOutbox, explain_missing_table
+from tq.contrib.outbox.lone_rows import has_begun_in_sqlite
 
 _TABLE: Final = table("tq_outbox", *(column(name, LargeBinary if name == "data" else None) for name in COLUMNS))
 _INSERT: Final = insert(_TABLE)
@@ -117,7 +119,12 @@ def _is_unwritten(session: Session, connection: Connection) -> bool:
         return False
     if connection.dialect.name == "postgresql":
         return connection.scalar(text("SELECT txid_current_if_assigned()")) is None
-    return not getattr(connection.connection.driver_connection, "in_transaction", True)
+    if connection.dialect.name != "sqlite":
+        return False
+    driver = connection.connection.driver_connection
+    with suppress(sqlite3.ProgrammingError):  # aiosqlite's connection may be usable only in its own thread.
+        return not has_begun_in_sqlite(getattr(driver, "_conn", driver))
+    return False
 
 
 def _is_autocommit(connection: Connection) -> bool:

@@ -30,6 +30,14 @@ class Sqlite(Database):
         self.path = path
         self._connection: sqlite3.Connection | None = None
 
+    @property
+    def vendor(self) -> str:
+        return "sqlite"
+
+    @property
+    def label(self) -> str:
+        return os.path.abspath(self.path)
+
     def run(self, sql: str, *values: Any) -> list[Any]:
         """Execute an SQL statement and return its rows, connecting first if necessary."""
         if self._connection is None:

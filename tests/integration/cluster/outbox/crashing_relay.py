@@ -34,6 +34,14 @@ class CrashingDatabase(Database):
         self._database = database
         self._countdown = countdown
 
+    @property
+    def vendor(self) -> str:
+        return self._database.vendor
+
+    @property
+    def label(self) -> str:
+        return self._database.label
+
     def run(self, sql: str, *values: Any) -> list[Any]:
         self._countdown.step()
         return self._database.run(sql, *values)

@@ -80,6 +80,23 @@ def test_driver(urls, driver, before, inside, raises):
         play(connection, lambda sql: connection.cursor().execute(sql), before, inside, raises)
 
 
+@pytest.mark.parametrize("holder", ["connection", "session"])
+@pytest.mark.parametrize("journal", ["DELETE", "WAL"])
+@pytest.mark.parametrize(("before", "inside", "raises"), SESSION_CASES)
+def test_sqlite_transaction_that_is_always_open(tmp_path, holder, journal, before, inside, raises):
+    create_tables(url := f"sqlite:///{tmp_path}/shop.db")
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
+        connection.executescript(f"PRAGMA journal_mode = {journal}; CREATE TABLE orders (id INTEGER)")
+    if holder == "connection":
+        with closing(sqlite3.connect(tmp_path / "shop.db", autocommit=False)) as connection:
+            play(connection, connection.execute, before, inside, raises)
+        return
+    engine = create_engine(url, connect_args={"autocommit": False})
+    with Session(engine) as session:
+        play(session, lambda sql: session.execute(to_statement(sql)), before, inside, raises)
+    engine.dispose()
+
+
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
 @pytest.mark.parametrize(
     ("is_session", "before", "inside", "raises"),
@@ -96,8 +113,9 @@ def to_statement(sql):
     return select(text("* FROM orders")) if sql == SQL["read"] else text(sql)
 
 
+@pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
 @pytest.mark.parametrize(("before", "inside", "raises"), SESSION_CASES)
-def test_asynchronous_session(urls, before, inside, raises):
+def test_asynchronous_session(urls, kind, before, inside, raises):
     async def run(session, actions):
         for action in actions.split():
             if action in SQL:
@@ -106,7 +124,8 @@ def test_asynchronous_session(urls, before, inside, raises):
                 await (ship.asubmit() if action == "submit" else getattr(session, action)())
 
     async def main():
-        engine = create_async_engine(urls["postgresql"].replace("postgresql:", "postgresql+psycopg:"))
+        url = urls[kind].replace("postgresql:", "postgresql+psycopg:").replace("sqlite:", "sqlite+aiosqlite:")
+        engine = create_async_engine(url, connect_args={"autocommit": False} if kind == "sqlite" else {})
         async with AsyncSession(engine) as session:
             await run(session, before)
             with pytest.raises(InvalidState) if raises else nullcontext(), outbox(session):

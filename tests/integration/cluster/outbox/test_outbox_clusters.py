@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
+import shutil
 import sqlite3
 import threading
 from collections.abc import Iterator
@@ -21,6 +23,8 @@ from tq import Client, ClientMiddleware, TaskSpec
 from tq.auth import api_keys
 from tq.client.parent_task import PARENT_TASK
 from tq.contrib.outbox import Relay, create_tables, destinations, relay, relay_lease
+from tq.contrib.outbox.polling_lease import PollingLease
+from tq.contrib.outbox.tables import open_database
 from tq.system import RealRandom
 
 KEY = api_keys.new(RealRandom()).text
@@ -55,7 +59,7 @@ def connect(url: str) -> sqlite3.Connection:
     return sqlite3.connect(url.removeprefix("sqlite:///"), timeout=30)
 
 
-def write(url: str, brokers: str) -> str:
+def write(url: str, brokers: str | None) -> str:
     with Client(brokers) as client, closing(connect(url)) as connection, connection, begin_outbox(connection):
         return client.submit("ship").id
 
@@ -125,8 +129,8 @@ def test_cluster_restored_at_a_new_address_receives_the_rows_of_the_former_one(
     assert tq("restore", backup, "--config", str(sandbox.folder / "new.toml")).returncode == 0
     new.start_ready()
     task = write(url, old.address)
-    with Client(new.address) as client:
-        seen = destinations.Destinations()
+    with Client(new.address) as client, closing(open_database(url)) as database:
+        seen = destinations.Destinations(database)
         assert seen.find_objection(client, old.address, 0), "a restore drill must not take the rows of a live cluster"
         old.stop()
         assert seen.find_objection(client, old.address, 0), "nor those of a live cluster that has an outage"
@@ -186,3 +190,96 @@ def test_rows_of_durable_tasks_are_skipped_or_delivered_like_others(clusters: li
         Relay(url, client).send()
         assert client.states(ids) == [None, "pending", None, "pending"]
     assert waiting(url) == ids[::2]
+
+
+def list_outbox_problems(broker: Broker) -> list[str]:
+    findings = json.loads(tq("doctor", "--output", "json", brokers=broker.address).stdout)["findings"]
+    return [row["about"] for row in findings if row["state"] == "wrong" and row["about"].startswith("outbox")]
+
+
+def replace_cluster(broker: Broker) -> None:
+    broker.stop()
+    shutil.rmtree(broker.data)
+    broker.start_ready()
+
+
+@pytest.mark.parametrize("is_addressed", [True, False], ids=["configured writer", "default address"])
+def test_new_cluster_at_the_same_address_takes_rows_only_after_adopting_them(
+    sandbox: Sandbox, url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, is_addressed: bool
+) -> None:
+    monkeypatch.delenv("TQ_BROKERS", raising=False)  # The writer only inserts rows, and never connects.
+    broker = sandbox.broker()
+    broker.start_ready()
+    brokers = broker.address if is_addressed else None
+    write(url, brokers)
+    with Client(broker.address) as client:
+        assert Relay(url, client).send() == 1, "a database without a record trusts the address"
+    task = write(url, brokers)
+    replace_cluster(broker)
+    with Client(broker.address) as client:
+        assert (Relay(url, client).send(), waiting(url)) == (0, [task])
+        assert "--adopt" in caplog.text
+        assert list_outbox_problems(broker) == ["outbox stalled"]
+        assert tq("outbox", url, "--adopt", brokers=broker.address).returncode == 0
+        assert (Relay(url, client).send(), client.states([task])) == (1, ["pending"])
+    assert list_outbox_problems(broker) == []
+
+
+def test_idle_relay_records_its_cluster(sandbox: Sandbox, url: str) -> None:
+    broker = sandbox.broker()
+    broker.start_ready()
+    with Client(broker.address) as client:
+        idle = Relay(url, client)
+        idle._tick(needs_tables=True)
+        idle._shut_down()
+    replace_cluster(broker)
+    task = write(url, broker.address)
+    with Client(broker.address) as client:
+        assert (Relay(url, client).send(), waiting(url)) == (0, [task])
+
+
+@pytest.mark.parametrize("is_original_running", [False, True])
+def test_cluster_restored_at_the_same_address_takes_over_unless_the_original_has_outlived_it(
+    sandbox: Sandbox, url: str, is_original_running: bool
+) -> None:
+    broker, backup = sandbox.broker(), str(sandbox.folder / "tq.backup")
+    broker.start_ready()
+    write(url, broker.address)
+    with Client(broker.address) as client:
+        Relay(url, client).send()
+        original = client.cluster_id
+    assert tq("backup", backup, brokers=broker.address).returncode == 0
+    broker.stop()
+    shutil.rmtree(broker.data)
+    assert tq("restore", backup, "--config", str(sandbox.folder / "broker.toml")).returncode == 0
+    broker.start_ready()
+    task = write(url, broker.address)
+    if is_original_running:  # On another machine, where the same address leads to it.
+        with closing(open_database(url)) as database:
+            PollingLease(database, "site", original, "").acquire()
+    with Client(broker.address) as client:
+        Relay(url, client).send()
+    assert waiting(url) == [task] * is_original_running
+
+
+@pytest.mark.parametrize(
+    ("change", "problems"),
+    [
+        ("error = 'CONFLICT'", ["outbox rejected"]),
+        ("type = 'ship\tunix:/nowhere', created_ms = created_ms - 3600000", ["outbox stalled"]),
+        ("type = 'ship\tunix:/nowhere', created_ms = created_ms + 3600000", []),
+    ],
+    ids=["rejected", "old", "new"],
+)
+def test_doctor_finds_what_a_relay_has_reported(sandbox: Sandbox, url: str, change: str, problems: list[str]) -> None:
+    broker = sandbox.broker()
+    broker.start_ready()
+    write(url, broker.address)
+    with Client(broker.address) as client, closing(open_database(url)) as database:
+        database.run(f"UPDATE tq_outbox SET {change}")
+        with Relay(url, client, every=0.05):
+            eventually("the relay reports", lambda: "outboxes" in client.cluster_status(), broker)
+        assert list_outbox_problems(broker) == problems
+        database.run("DELETE FROM tq_outbox")
+        Relay(url, client).send()
+        assert "outboxes" not in client.cluster_status()

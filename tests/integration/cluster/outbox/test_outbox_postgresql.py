@@ -53,9 +53,9 @@ settings.TASKS = {"default": {"BACKEND": "tq.contrib.django.TqBackend"}}
 django.setup()
 from django.core.management import call_command
 from django.db import transaction
-from tq.contrib.django import app, default_outbox
+from tq.contrib.django import app, delivery
 
-default_outbox.SEND_TIMEOUT_S = 60  # The machine may be busy.
+delivery.SEND_TIMEOUT_S = 60  # The machine may be busy.
 call_command("migrate", verbosity=0)
 ship = app.task(name="ship", queue=settings.DATABASES["default"]["NAME"], order_key="one")(lambda number: None)
 with transaction.atomic():

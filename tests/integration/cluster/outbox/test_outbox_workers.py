@@ -207,7 +207,7 @@ def test_relay_survives_forks_and_reloads_and_releases_its_lease(sandbox, broker
     commit(connection, client, 2)
     wait_for(sandbox, 2, worker)
     assert worker.stop() == 0
-    assert connection.execute("SELECT until_ms FROM tq_outbox_relay").fetchall() == [(0,)]
+    assert connection.execute("SELECT until_ms FROM tq_outbox_relay WHERE id = 1").fetchall() == [(0,)]
 
 
 @pytest.mark.timeout(300)

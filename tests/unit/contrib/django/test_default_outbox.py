@@ -15,7 +15,7 @@ from django.test.utils import override_settings
 from tests.unit.contrib.django_site import FILES, TASKS
 from tests.unit.worker.jobs import create_attempt
 from tq import Debounce, InvalidState, NotFound, Unique, group
-from tq.contrib.django import app, default_outbox, on_commit
+from tq.contrib.django import app, delivery, direct_submissions, on_commit
 from tq.contrib.django.models import OutboxRow
 from tq.contrib.django.outbox_relay import DjangoDatabase
 from tq.contrib.outbox.worker_relay import WorkerRelay, open_worker_relay
@@ -56,7 +56,8 @@ def database():
 @pytest.fixture
 def broker(database, monkeypatch):
     call_command("migrate", verbosity=0)
-    monkeypatch.setattr(default_outbox, "_UNAVAILABLE_UNTIL_MS", {})
+    monkeypatch.setattr(delivery, "_UNAVAILABLE_UNTIL_MS", {})
+    monkeypatch.setattr(direct_submissions, "IN_FLIGHT_MS", 0)
     with cluster(1) as broker:
         assert default_task_backend.app is not None
         monkeypatch.setattr(type(default_task_backend.app), "client", broker.client)
@@ -122,7 +123,7 @@ def test_outage_delays_only_the_first_commit(broker):
 )
 def test_commit_never_overtakes_a_row_with_its_key(broker, options):
     commit_during_an_outage(broker, note.options(**options("a")).submit)
-    default_outbox._UNAVAILABLE_UNTIL_MS.clear()
+    delivery._UNAVAILABLE_UNTIL_MS.clear()
     for key in "ab":
         transaction.atomic()(note.options(**options(key)).submit)(2)
     assert (OutboxRow.objects.count(), count_tasks(broker)) == (2, 1)
@@ -210,7 +211,7 @@ def test_cancellation_does_not_miss_a_task_in_the_outbox(broker, cancel, is_chai
 
 def test_cancellation_reaches_a_task_that_is_relayed_during_the_search(broker, monkeypatch):
     handle = commit_during_an_outage(broker, note.submit)
-    monkeypatch.setattr("tq.contrib.django.default_outbox._list_targets", lambda _: relay() or ())
+    monkeypatch.setattr("tq.contrib.django.default_outbox._list_targets", lambda *_: relay() or ())
     assert handle.cancel() == "cancelled"
 
 

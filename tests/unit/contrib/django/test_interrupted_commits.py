@@ -22,7 +22,7 @@ from tq import Handlers, Stopped
 from tq.attempt import interrupt
 from tq.attempt.interrupt import is_committing
 from tq.contrib.django import Connections, app, on_commit
-from tq.contrib.django.outbox import wake_relays
+from tq.contrib.outbox.relay import wake_relays
 from tq.durable.operations import step_tries
 from tq.testing import memory_broker
 from tq.worker.executors.threads import ThreadExecutor

@@ -11,8 +11,9 @@ from tests.unit.app.client_middleware import RequestId
 from tests.unit.contrib.outbox.fixtures import app, arguments, broker, connection, double, rows, url
 from tq import App
 from tq.contrib.outbox import Relay, admin, relay, relay_lease, worker_relay
+from tq.contrib.outbox.relay import MEASURE_INTERVAL_MS
 from tq.contrib.outbox.tables import open_database
-from tq.contrib.outbox.worker_relay import LEAVE_MS, MEASURE_INTERVAL_MS, WorkerRelay, open_worker_relay
+from tq.contrib.outbox.worker_relay import LEAVE_MS, WorkerRelay, open_worker_relay
 from tq.errors import ConfigError
 from tq.system import RealClock
 

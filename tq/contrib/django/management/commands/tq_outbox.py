@@ -32,6 +32,7 @@ class Command(MaskingCommand):
         add("--status", action="store_true", help="Show waiting and rejected tasks and exit.")
         add("--retry", metavar="ROW|all", help="Queue a rejected task for sending again and exit.")
         add("--drop", metavar="ROW|all", help="Delete a rejected task and exit.")
+        add("--adopt", action="store_true", help="Take over the rows of the cluster that had these addresses and exit.")
         add("--log-level", metavar="LEVEL", default="info", help="debug, info, warning or error (default: info).")
         add("--log-format", metavar="text|json", default="text", help="The log format (default: text).")
 
@@ -49,7 +50,7 @@ class Command(MaskingCommand):
             admin.parse_row_option(f"--{name}", None if options[name] is None else str(options[name]))
             for name in ("retry", "drop")
         )
-        actions = {"--once": options["once"], "--status": options["status"]}
+        actions = {"--once": options["once"], "--status": options["status"], "--adopt": options["adopt"]}
         actions |= {"--retry": retry is not None, "--drop": drop is not None}
         admin.check_options(actions, options["log_level"], options["log_format"])
         database = DjangoDatabase(options["database"])
@@ -62,6 +63,8 @@ class Command(MaskingCommand):
             self.stdout.write(f"rows queued for sending: {admin.retry(database, retry)}")
         elif drop is not None:
             self.stdout.write(f"rows deleted: {admin.drop(database, drop)}")
+        elif options["adopt"]:
+            self.stdout.write(admin.adopt(database, target if isinstance(target, Client) else target.client))
         elif options["once"]:
             _wait_for_embedded_broker(target if isinstance(target, Client) else target.client)
             Relay(database, target).send()
