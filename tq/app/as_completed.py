@@ -174,6 +174,8 @@ class Completed[T]:
             return self._ready.popleft() if self._ready else None  # There is nothing to wait for or to record.
         operation = DurableOperation(context, "as_completed", self._key)
         is_recorded = yield from operation.begin()
+        if operation.is_passed_over:
+            return None
         if operation.has_outcome:  # An earlier run timed out here, and `replay` raises that error again.
             operation.replay()
         if is_recorded:

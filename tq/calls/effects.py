@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 import attrs
 
 from tq.calls.interfaces import AppInterface, ClientMethod
-from tq.util.running_task import CURRENT_CONTEXT
+from tq.util.running_task import CURRENT_CONTEXT, OWN_STEP_LOG
 from tq.verdicts import Stopped
 
 T = TypeVar("T")
@@ -87,6 +87,9 @@ def run_effects[T](effects: Effects[T], interrupt: Stopped | None = None) -> T:
 
 async def arun_effects[T](effects: Effects[T]) -> T:
     """Await a generator's effects, and return the generator's result."""
+    if (log := OWN_STEP_LOG.get()) is not None and (shield := log.find_shield()) is not None:
+        with shield:
+            return await arun_effects(effects)
     try:
         effect = next(effects)
         while True:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tq.diagnosis import rules
 from tq.diagnosis.failures import FAILING_COUNT_MIN, FAILING_SHARE_MIN
 from tq.diagnosis.findings import Finding, Severity
+from tq.diagnosis.task_rules import SENTENCES
 from tq.model.notices import NOTICE_QUEUE
 from tq.model.queue_loads import SHARES_SLOTS_INFO
 from tq.model.status import LostWorker
@@ -72,6 +73,8 @@ def check_queue(
     if queue.diverged:
         yield from _check_pauses(queue, is_embedded=is_embedded)
     yield from _check_failing_steps(queue)
+    for group in queue.more.get("stuck_cleanups", []):
+        yield rules.STUCK_CLEANUP.find(queue.name, cause=SENTENCES[f"cleanup.{group['obstacle']}"], **group)
     for view in queue.more.get("shared_keys", ()):
         yield rules.SHARED_KEY.find(name, count=view["count"], type=view["type"], example=view["example"])
     if settings.max_length is not None and queue.length >= settings.max_length:

@@ -81,6 +81,7 @@ SENTENCES: Final = {
     "waiting.for_plan_room": _PLAN + ", and the next one needs room in {queues:a queue|queue {queues!r:join and }}",
     "waiting.for_cleanup": "waiting: cleaning up before it becomes {state}{others:|, and {others}}",
     # Scheduled tasks
+    "scheduled.after_lease": "scheduled: its interrupted attempt may still be running a step; {due}",
     "scheduled": "scheduled: its start was delayed on request; {due}",
     "scheduled.for_retry": "scheduled: {attempt} {is_timeout:failed|timed out} and will be retried; {due}",
     "scheduled.snoozed": (
@@ -188,11 +189,17 @@ SENTENCES: Final = {
     "cleanup.limit_paused": "needs a paused limit",
     "cleanup.no_worker": "has no worker",
     "cleanup.not_compensated": "is not compensated yet",
+    "cleanup.not_reached": "is still running code outside its steps",
+    "cleanup.not_unwound": "could not finish the steps in its `finally` and `with` blocks",
     "cleanup.paused": "is paused",
     "cleanup.queue_paused": "is in a paused queue",
     "cleanup.rejected": "has a rejected compensation",
     "cleanup.partly_checked": "only {count:,} of its children and compensations were checked",
     "cleanup.unsupported": "`wait_for_cleanup` had no effect, because the cluster's upgrade was not complete",
+    "unwinding": "it runs only the steps in its open `finally` and `with` blocks, and then becomes {state}",
+    "unwinding.ran": "steps in its `finally` or `with` blocks have run",
+    "unwinding.skipped": "any steps in its open `finally` and `with` blocks were skipped",
+    "unwinding.error": "the cleanup's last error was {error}",
     "unfinished_child": "it has a child that is still {state}, {type!r} (task {id}){more:|, and {more:,} more}",
     "run_again": "it was run again as task {id}, which took over its steps",
     "compensation": "compensation of its steps has {has_ended:started|ended}{blocked:|, but {blocked}}",
@@ -329,6 +336,13 @@ ADVICE: Final = {
     "undo_failed": Remedy("fix the cause, then retry the compensation {undo}", "tq retry {part}"),
     "cleanup.stuck": Remedy("see why the cleanup is stuck", "tq explain {cleanup_task}"),
     "cleanup.skip": Remedy("to skip that part of the cleanup, cancel its task", "tq cancel {cleanup_task}"),
+    "unwinding.skip": Remedy(
+        "to let the task finish without the steps in its `finally` and `with` blocks, skip them",
+        "tq cancel --skip-cleanup {unwinding_task}",
+    ),
+    "unwinding.failed": Remedy(
+        "see which steps in `finally` and `with` are missing, and clean up by hand", "tq status {unwinding_task}"
+    ),
     "cleanup.failed": Remedy("see why the cleanup has failed", "tq explain {cleanup_task}"),
     "unfinished_child": Remedy(
         "the child {child} is still {child_state}. Cancel it if it is no longer needed", "tq cancel {part}"
@@ -360,6 +374,9 @@ ADVICE: Final = {
     ),
     "completed": Remedy("run `tq status {id}` to see the result"),
     "run_again": Remedy("the task was rerun as a new task. Check that task with `tq explain {run_again_by}`"),
+    "unwound": Remedy(
+        "the task cannot be retried because it has cleaned up. Run it as a new task with `tq run-again {id}`"
+    ),
     "undone": Remedy(
         "the task cannot be retried because its steps were compensated. Run it as a new task with `tq run-again {id}`"
     ),

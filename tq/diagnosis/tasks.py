@@ -22,7 +22,14 @@ if TYPE_CHECKING:
     from tq.client.models import WorkerInfo
 
 FAILED_UNDOS_SHOWN: Final = 5
-_RETRY_OBSTACLES: Final = ("is_undone", "is_key_held", "is_overtaken", "is_failure_purged", "retry_rejection")
+_RETRY_OBSTACLES: Final = (
+    "is_undone",
+    "has_unwound",
+    "is_key_held",
+    "is_overtaken",
+    "is_failure_purged",
+    "retry_rejection",
+)
 
 
 def advise(code: str, facts: Mapping[str, object], *, is_embedded: bool = False, **fields: object) -> Suggestion:
@@ -58,7 +65,7 @@ def suggest_fixes(
             return _suggest_worker(facts, workers, is_embedded=is_embedded)
         case "scheduled" | "waiting" if facts.get("snooze_error"):
             return [advise("snoozed", facts)]
-        case "dead" | "cancelled" if facts.get("is_undone"):
+        case "dead" | "cancelled" if facts.get("is_undone") or facts.get("has_unwound"):
             return _suggest_for_undos(facts)
         case _ if facts.get("is_overtaken"):
             return [advise("overtaken", facts)]
@@ -76,7 +83,9 @@ def suggest_fixes(
 def suggest_for_cleanup(facts: ExplainFacts) -> list[Suggestion]:
     """Return advice about an unsuccessful task's cleanup, and about the children that have outlived the task."""
     suggestions = []
-    if facts.get("cleanup_task") and facts["cleanup"] == "stuck":
+    if facts.get("unwinding_task"):
+        suggestions.append(advise("unwinding.skip" if facts["cleanup"] == "stuck" else "unwinding.failed", facts))
+    elif facts.get("cleanup_task") and facts["cleanup"] == "stuck":
         suggestions += [advise("cleanup.stuck", facts), advise("cleanup.skip", facts)]
     elif facts.get("cleanup_task") and facts["cleanup"] == "failed" and not facts.get("failed_undos"):
         suggestions.append(advise("cleanup.failed", facts))
@@ -161,6 +170,8 @@ def _suggest_for_unfinished(
     facts: ExplainFacts, trace: list[Suggestion], fixes: list[Suggestion], *, is_embedded: bool
 ) -> list[Suggestion]:
     match facts["state"], facts.get("reason"):
+        case state, _ if facts.get("cleanup") and facts.get("cancelling") and state != "pending":
+            return [*trace, *fixes, advise("cleaning_up", facts)]
         case "scheduled" | "waiting", _ if fixes:
             return fixes
         case "scheduled", _:
@@ -213,7 +224,8 @@ def _suggest_instead_of_retry(facts: ExplainFacts) -> list[Suggestion]:
         return []
     if facts.get("is_failure_purged"):
         return [advise("rejected", facts)]
-    return [advise("undone" if facts.get("is_undone") else "key_held", facts)]
+    code = "undone" if facts.get("is_undone") else "unwound" if facts.get("has_unwound") else "key_held"
+    return [advise(code, facts)]
 
 
 def _suggest_for_group(facts: ExplainFacts) -> Iterator[Suggestion]:

@@ -1,6 +1,7 @@
 """Durable execution: records a task's steps, sleeps, waits and submissions, and replays them in later runs.
 
-Start with ``run.py``, through which a worker starts and ends a run. Each subpackage imports only those before it:
+Start with ``run.py``, through which a worker starts and ends a run. ``function_calls.py`` calls the task's function.
+Each subpackage imports only those before it:
 
 1. ``history`` reads and writes the stored records.
 2. ``errors`` stores and rebuilds a step's error.

@@ -8,13 +8,15 @@ from contextvars import ContextVar
 from operator import attrgetter
 from typing import Any, Final, NoReturn
 
+from tq import limits
 from tq.attempt.outcomes import PermanenceCheck, outcome_of_error
 from tq.attempt.programming_errors import end_at_programming_error
 from tq.attempt.state import LAZY_INIT_LOCK, AttemptState
 from tq.durable.history.rules import LOW_LEVEL_RULE, HistoryRule
-from tq.model.enums import RUN_HEADER
-from tq.protocol.outcomes import AttemptOutcome
-from tq.util.running_task import CURRENT_CONTEXT, CURRENT_STEP
+from tq.model.enums import FAIL, RUN_HEADER
+from tq.protocol.outcomes import AttemptOutcome, FailureBody
+from tq.util.running_task import CURRENT_CONTEXT, CURRENT_STEP, OWN_STEP_LOG
+from tq.util.seconds import Seconds
 from tq.verdicts import Stopped
 lazy from tq.durable.replay.step_log import StepLog
 
@@ -28,6 +30,7 @@ __all__ = [
     "is_last_attempt",
     "outcome_of_attempt",
     "unrecorded",
+    "will_retry",
 ]
 
 
@@ -60,14 +63,23 @@ class DurableContext(AttemptState):
             self.step_log.sequencer.stop()
         raise Stopped
 
+    def wait_cancelled(self, timeout: Seconds) -> bool:
+        if self.step_log is not None and CURRENT_STEP.get() is None:
+            self.step_log.cancel_if_due()
+        return super().wait_cancelled(timeout)
+
     def children_to_cancel(self) -> list[Any] | None:
         """Return the body of the WAIT outcome that lists the tasks to cancel along with this one, or None."""
         return None if self.step_log is None else self.step_log.waits.children_to_cancel()
 
     def ensure_step_log(self) -> StepLog:
-        """Return the task's step history, creating it on first use."""
+        """Return the task's step history, creating it on first use.
+
+        A branch that an earlier call of the function has left behind gets that call's log, which is closed.
+        """
         if self.step_log is not None:
-            return self.step_log
+            own: StepLog | None = OWN_STEP_LOG.get()
+            return own if own is not None and own.context is self else self.step_log
         with LAZY_INIT_LOCK:
             if self.step_log is None:
                 step_log = StepLog(self, None)
@@ -86,7 +98,9 @@ def is_last_attempt(context: DurableContext) -> bool:
     A durable task's attempt count is reset when the task records progress in its steps. An attempt that has recorded
     progress therefore counts as attempt 1.
     """
-    return (1 if _has_progressed(context) else context.attempt) >= context.max_attempts
+    is_unwinding = context.step_log is not None and context.step_log.is_unwinding
+    max_attempts = limits.UNWINDING_ATTEMPTS if is_unwinding else context.max_attempts
+    return (1 if _has_progressed(context) else context.attempt) >= max_attempts
 
 
 def outcome_of_attempt(
@@ -94,9 +108,27 @@ def outcome_of_attempt(
 ) -> AttemptOutcome:
     """Return the outcome for an exception that ends the attempt, according to the task's retry policy."""
     outcome = outcome_of_error(error, give_up_on)
-    if context.side_state.has_no_attempts_for_bugs and not _has_progressed(context):
+    is_unwinding = context.step_log is not None and context.step_log.is_unwinding
+    ends_at_bug = (
+        context.attempt >= limits.ATTEMPTS_SHORT if is_unwinding else context.side_state.has_no_attempts_for_bugs
+    )
+    if ends_at_bug and not _has_progressed(context):
         return end_at_programming_error(outcome, error)
     return outcome
+
+
+def will_retry(context: DurableContext, error: BaseException) -> bool:
+    """Implement ``Context.will_retry``."""
+    kind, body = outcome_of_attempt(error, context, context.give_up_on)
+    log = context.step_log
+    # A task that is being suspended or paused runs again later, whatever it raises.
+    if (log is not None and log.is_stopping) or context.side_state.is_returned:
+        return True
+    # A retry would only raise the error of an awaited task, of an expired wait or of a finished step again.
+    is_repeated = log is not None and (
+        log.waits.is_from_waits(error) or log.errors.has_expired_wait(error) or ends_at_final_error(context, error)
+    )
+    return kind != FAIL or not (FailureBody.decode(body).is_permanent or is_repeated or is_last_attempt(context))
 
 
 def ends_at_final_error(context: DurableContext, error: BaseException) -> bool:
@@ -104,12 +136,16 @@ def ends_at_final_error(context: DurableContext, error: BaseException) -> bool:
 
     Hours of further attempts would look like a recovery in progress, and would keep the task's keys. The rule is that
     for programming errors, so code that counts its attempts still reaches its fallback. Other tasks than durable ones
-    may have effects outside steps, which a retry can still change.
+    may have effects outside steps, which a retry can still change. An unwinding task ends immediately.
     """
     step_log = context.step_log
-    if step_log is None or not step_log.is_durable or not context.side_state.has_no_attempts_for_bugs:
+    if step_log is None or not step_log.is_durable:
         return False
     with step_log.writer.lock:
+        if step_log.is_unwinding:
+            return step_log.errors.is_only_final(error)
+        if not context.side_state.has_no_attempts_for_bugs:
+            return False
         return step_log.has_only_replayed and step_log.errors.is_only_final(error)
 
 

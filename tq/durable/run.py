@@ -7,36 +7,32 @@ A *run* is one attempt's execution of a task that has a step log. The worker cal
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Awaitable, Callable
-from contextvars import copy_context
-from typing import Any
+from typing import Final
 
 from tq import limits
 from tq.attempt.checkpoints import afetch_page, fetch_page
 from tq.attempt.outcomes import MISMATCHED, STOPPED_OUTCOME, PermanenceCheck, is_futile, outcome_of_error
 from tq.durable.context import DurableContext, ends_at_final_error, is_last_attempt, outcome_of_attempt
+from tq.durable.function_calls import acall_function, call_function
 from tq.durable.replay.branches import enter_function
 from tq.durable.replay.cancellations import track_timeouts, track_trio_timeouts
-from tq.durable.replay.sequencer import CHECK, Sequencer
 from tq.durable.replay.step_errors import RERUN_ADVICE, ErrorPause
 from tq.durable.replay.step_log import StepLog
 from tq.durable.replay.warnings import warn_snooze_after_final_error
 from tq.model import handover_record, step_record
-from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, SNOOZE, WAIT
+from tq.model.enums import CANCELLED, COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, SNOOZE, WAIT
 from tq.model.legacy_text import REPLAYED_ERROR
-from tq.model.reports import FailureFacts, LimitedBody
+from tq.model.reports import FailureFacts, LimitedBody, WaitBody
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
-from tq.util.event_loop import current_loop_library
 from tq.verdicts import Stopped
 
 __all__ = [
     "ErrorPause",
     "StepLog",
-    "acheck_failed_attempts",
+    "acall_function",
     "afinish_run",
     "aload_history",
-    "check_failed_attempts",
+    "call_function",
     "enter_function",
     "fail_run",
     "finish_run",
@@ -45,6 +41,14 @@ __all__ = [
     "track_timeouts",
     "track_trio_timeouts",
 ]
+
+_FINAL_ERROR_ADVICE: Final = (
+    "A step in `except` makes an error final. To keep the error retryable, move that step to `finally` or to a "
+    "completion hook, and do not use its result."
+)
+_PLAIN_ERROR_ADVICE: Final = (
+    "To keep the error retryable, clean up in the `finally` block of an `@app.durable_task`, or in a completion hook."
+)
 
 
 def load_history(step_log: StepLog) -> None:
@@ -73,7 +77,7 @@ def fail_run(
     if name is not None:
         error.add_note(
             f"{REPLAYED_ERROR}`{name}`, because the task continued after it. Retries replay the error and do not call "
-            f"the step again. {RERUN_ADVICE} To retry such a step in future tasks, use `@step(retry=...)`."
+            f"the step again. {RERUN_ADVICE} {_FINAL_ERROR_ADVICE if step_log.is_durable else _PLAIN_ERROR_ADVICE}"
         )
     # A step's error reaches the task as a copy of the stored error. The `give_up_on` predicate, which decides whether a
     # failure is permanent, needs the original exception with all its attributes.
@@ -143,6 +147,7 @@ def _close(step_log: StepLog, outcome: AttemptOutcome) -> None:
     has_returned = outcome.kind in (COMPLETE, CONTINUE, FOLLOW)  # FOLLOW means that the function returned a workflow.
     step_log.waits.reports_dropped_branch = has_returned and not step_log.is_stopping
     step_log.close()
+    step_log.warn_missing_classes()
 
 
 def _record_end(context: DurableContext, step_log: StepLog, outcome: AttemptOutcome) -> None:
@@ -170,6 +175,9 @@ def _record_end(context: DurableContext, step_log: StepLog, outcome: AttemptOutc
             # Such a history has no record that lists what to retry. A step whose latest record is a try runs again.
             for key, name in step_log.errors.rejected_results.items():
                 step_log.append(step_record.encode_try(key, name, 0), continues=False, tries=0)
+        if is_last and step_log.is_settled:
+            step_log.write_notes()  # The broker recognizes only the exact row.
+            step_log.append_if_room(step_record.SETTLED_ROW)
 
 
 def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
@@ -181,8 +189,14 @@ def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome
             if isinstance(step_log.writer.failure, Stopped)
             else outcome_of_error(step_log.writer.failure)
         )
+    elif step_log.is_dismissed:  # If the task has not unwound, the worker has stopped it between two calls.
+        return AttemptOutcome(CANCELLED) if step_log.has_unwound else STOPPED_OUTCOME
     elif step_log.is_stopping:
-        return stopping_outcome(step_log)
+        outcome = stopping_outcome(step_log)
+        # A suspension does not show the steps in `except asyncio.CancelledError`.
+        if outcome.kind == WAIT and not step_log.is_async and step_log.is_settled:
+            return AttemptOutcome(WAIT, WaitBody.decode(outcome.body).mark_settled().encode())
+        return outcome
     if outcome.kind in (FAIL, MISMATCHED):
         failure = FailureBody.decode(outcome.body)
         # ``is_futile`` recognizes the permanent failures that tq itself causes, such as a result that is too large to
@@ -213,74 +227,6 @@ def _account_for_awaited_tasks(failure: FailureBody, error: BaseException, conte
     if failure.is_permanent or is_last_attempt(context):
         # Include the awaited tasks that have failed, but whose errors the function never received.
         undelivered = step_log.waits.undelivered_failures() if causes else []
-        for record in [*[cause.record for cause in causes], *undelivered]:
+        for record in [*[cause.record for cause in causes if cause.record is not None], *undelivered]:
             step_log.append(record, continues=False)
     return failure
-
-
-# ---- The check before a retry ------------------------------------------------------------------------
-# Checks that a durable task's code still matches a failed attempt, before the retry starts anything new.
-#
-# A retry cannot hold new calls until all recorded calls have been made, because a retried step may own a semaphore that
-# they need. The function is therefore first replayed against the failed attempt, including its errors, until every
-# record is matched. That replay is then stopped, and the function is called again for the retry.
-
-
-def check_failed_attempts(step_log: StepLog, function: Callable[[], object]) -> None:
-    """Replay a ``def`` task function against each failed attempt whose results have not all been reused.
-
-    Otherwise, changed code could miss such a result and repeat the step. The replays start no new work. Raises
-    ``Stopped`` if the code no longer matches, which pauses the task.
-    """
-
-    def run(sequencer: Sequencer) -> None:
-        CHECK.set(sequencer)
-        try:
-            # This pauses the task if the function ends before it has made every recorded call.
-            with step_log.checking_end():
-                function()
-        except BaseException:  # noqa: BLE001  # The function is expected to fail, as it did before.
-            return
-
-    for attempt_history in step_log.history.attempts_to_check():
-        copy_context().run(run, step_log.begin_replay(attempt_history))
-        step_log.writer.wait_until(step_log.is_idle)
-        _begin_retry(step_log)
-
-
-async def acheck_failed_attempts(step_log: StepLog, function: Callable[[], Awaitable[object]]) -> None:
-    """Do the same as ``check_failed_attempts`` for an ``async def`` function, in one loop task per replay.
-
-    Each replay is cancelled once every record is matched.
-    """
-
-    async def run(sequencer: Sequencer) -> None:
-        enter_function()  # The replay must not inherit the caller's current step.
-        CHECK.set(sequencer)
-        try:
-            with step_log.checking_end():
-                await function()
-        except BaseException:  # noqa: BLE001  # The function is expected to fail, as it did before.
-            return
-
-    for attempt_history in step_log.history.attempts_to_check():
-        sequencer = step_log.begin_replay(attempt_history)
-        # The sequencer calls `on_stop` once every record is matched, which cancels the replay.
-        library: Any = sys.modules[current_loop_library() or "asyncio"]
-        if current_loop_library() == "trio":
-            async with library.open_nursery() as nursery:
-                sequencer.on_stop = nursery.cancel_scope.cancel
-                nursery.start_soon(run, sequencer)
-        else:
-            task = library.ensure_future(run(sequencer))
-            sequencer.on_stop = task.cancel
-            await task
-        await step_log.writer.await_until(step_log.is_idle)
-        _begin_retry(step_log)
-
-
-def _begin_retry(step_log: StepLog) -> None:
-    """Prepare for the real retry. Raises ``Stopped`` if the task was paused, suspended or cancelled meanwhile."""
-    if step_log.is_stopping or step_log.context.cancelled:
-        raise Stopped
-    step_log.begin_replay()

@@ -13,6 +13,8 @@ CURRENT_STEP: Final[ContextVar[Callable[[], bytes] | None]] = ContextVar("tq_ste
 """A function that computes the ID of the running step. It is lazy because few steps need their ID."""
 REPLAYED_STEP_LOG: Final[ContextVar[object]] = ContextVar("tq_replayed_step_log", default=None)
 """The step log of the durable task whose function is running. Worker middleware runs outside that function."""
+OWN_STEP_LOG: Final[ContextVar[Any]] = ContextVar("tq_own_step_log", default=None)
+"""The step log of the call of a task function to which the caller belongs. A later call has another one."""
 
 
 FROZEN_CLOCK_MS: Final[ContextVar[int | None]] = ContextVar("tq_frozen_clock", default=None)

@@ -198,6 +198,7 @@ def replay_history(
     step_log.is_dry_run = True
     step_log.stall_timeout_ms = round(patience_s * 1000 / 2)  # A blocked replay diverges after twice this timeout.
     outcome = _run_on_thread(loaded, handler, history.payload, context, timeout_s)
+    step_log = context.ensure_step_log()  # The function may have been called again, with another one.
     report = (
         ReplayReport(history.id, history.type, ReplayStatus.OK)
         if only_undos or history.is_cleaning_up
@@ -230,7 +231,6 @@ def _run_on_thread(
     Once the replay has matched the history or diverged from it, the function gets about one more second to unwind. It
     then counts as stopped, and its thread is abandoned.
     """
-    step_log = context.ensure_step_log()
     future: Future[AttemptOutcome] = Future()
 
     def run() -> None:
@@ -246,6 +246,7 @@ def _run_on_thread(
             return future.result()
         if was_decided:
             break
+        step_log = context.ensure_step_log()
         # The verdict is known if the code no longer matches the history (a divergence). It is also known if the run has
         # been stopped with nothing left to replay (`is_rerun` is false).
         was_decided = step_log.divergence is not None or (step_log.sequencer.is_stopped and not step_log.is_rerun)

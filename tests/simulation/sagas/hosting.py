@@ -1,7 +1,7 @@
 """Random nested sagas that create resources at a mock provider, which keeps a ledger.
 
 Every saga and resource has a path such as ``3/0/1``, whose first part is the number of its order. A saga's behaviour
-follows from its path and the seed, so that replays repeat it.
+follows from its path and the seed, so that replays repeat it. Some sagas hold a lock, which ``finally`` releases.
 
 The provider creates a resource some time after the request, whether or not the caller is still waiting.
 """
@@ -91,6 +91,21 @@ class Hosting:
             await asyncio.sleep(0.3)
             raise Fatal("the name is taken")
 
+        @step(name="lock")
+        async def lock(path: str) -> None:
+            await asyncio.sleep(0.1)
+
+        @step(name="enter")
+        async def enter(path: str) -> None:
+            provider.apply_now("enter", path)
+
+        @step(name="unlock")
+        async def unlock(path: str) -> None:
+            await asyncio.sleep(0.1)
+            if outages.random() < 0.1:
+                raise ConnectionError
+            provider.apply_now("unlock", path)
+
         @app.task(name="configure", **tagged)
         async def configure(_result: None, path: str) -> None:
             await asyncio.sleep(1)
@@ -98,7 +113,14 @@ class Hosting:
 
         @app.durable_task(name="saga", retry=retry, pause_on=NameError, wait_for_cleanup=wait_for_cleanup, **tagged)
         async def saga(path: str):
-            return await self._provision(path)
+            if not wait_for_cleanup or Random(f"lock {seed} {path}").random() < 0.4:
+                return await self._provision(path)
+            await lock(path)
+            try:
+                await enter(path)
+                return await self._provision(path)
+            finally:
+                await unlock(path)
 
         self.saga, self._configure, self._refuse = saga, configure, refuse
         self._create = step(name="create", undo=delete)(create_in_step)

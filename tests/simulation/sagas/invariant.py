@@ -13,6 +13,9 @@ def find_violations(tasks: list[TaskInfo], ledger: list[Effect]) -> Iterator[tup
     """Yield the name of each broken rule, with a description. All tasks must have finished."""
     failed_undos = {task.tags[0] for task in tasks if task.type == "delete" and task.state != "completed"}
     for saga in tasks:
+        verbs = [verb for verb, path in ledger if saga.type == "saga" and path == saga.tags[0]]
+        if "enter" in verbs and ("unlock" not in verbs or "enter" in verbs[verbs.index("unlock") :]):
+            yield "locked", f"the {saga.state} saga {saga.tags[0]} has the effects {verbs}"
         if saga.type != "saga" or saga.state == "completed":
             continue
         path = saga.tags[0]

@@ -10,6 +10,7 @@ from tq.calls.definition import Definition
 def test_unsuccessful_saga_finishes_after_its_cleanup(seed):
     violations, counts = run(seed)
     assert counts["delete"]
+    assert counts["unlock"]
     assert counts["seen paused"]
     assert violations == []
 

@@ -7,6 +7,7 @@ from typing import Any
 from tests.simulation.statemachine.generator import QUEUES, CommandGenerator
 from tq.model import cleanup_rows
 from tq.model.enums import Outcome
+from tq.model.reports import WaitBody
 from tq.statemachine.tasks.task import Task
 
 
@@ -19,7 +20,11 @@ class CleanupGenerator(CommandGenerator):
         (row,) = cleanup_rows.encode_children(self.some(self.related(task), 3))
         return cleanup_rows.restrict(row, QUEUES[:1]) if self.one_in(5) else row
 
+    def wait(self, task: Task) -> list[Any]:
+        body = super().wait(task)
+        return WaitBody.decode(body).mark_settled().encode() if self.one_in(3) else body
+
     def outcome(self, task: Task) -> tuple[int, Any]:
-        if self.step_count(task) > 2 and self.one_in(2):
+        if self.step_count(task) > 2 and self.one_in(4 if task.is_unwinding else 2):
             return int(Outcome.FAIL), [["E", "m", "t"], not self.one_in(3), None]
         return super().outcome(task)

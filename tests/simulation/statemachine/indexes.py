@@ -60,7 +60,7 @@ def read_task(txn: ReadTxn, id: bytes) -> dict[str, Any] | None:
         "due_ms": task.due_ms or None if task.state is State.SCHEDULED or task.reason in SUSPENDED_REASONS else None,
         "deadline_ms": task.deadline_ms or None,
         "expires_ms": task.expiry_timer_ms or None,
-        "ended_ms": task.ended_ms or None,
+        "ended_ms": None if task.is_unwinding else task.ended_ms or None,
         "result": None if result is None else tuple(cbor.loads(result)),
         "history": past,
         "checkpoint": checkpoint.load(txn, task),
@@ -197,6 +197,8 @@ def check(txn: ReadTxn, ids: set[bytes], tombstones: set[bytes]) -> None:
     assert not any(tasks[id].state in FINAL_STATES for id in checkpointed_ids), "a checkpoint outlived its task"
     withdrawn = {key[-16:] for key, _ in scan(txn, Table.KEYS, keys.withdrawn())}
     assert all(id in ids or group.read(txn, id) for id in withdrawn), "a withdrawal outlived its task"
+    unwinding = {key[keys.UNWINDING_ID] for key, _ in scan(txn, Table.KEYS, keys.unwinding())}
+    assert unwinding == {id for id, task in tasks.items() if task.is_unwinding}, "unwinding tasks"
     ranks = dict(scan(txn, Table.KEYS, keys.order_rank()))
     assert {key[-16:] for key in ranks} <= ids, "a rank outlived its task"
     ranked = {key[-16:]: keys.unpack_u64(row[:8]) for key, row in scan(txn, Table.KEYS, keys.order_progress())}
@@ -290,7 +292,7 @@ def check_order(txn: ReadTxn, model: Model) -> None:
     stopping = {key[keys.UNIQUE_HOLDER_ID] for key, _ in read_table(txn, Table.KEYS) if key[:2] == b"jx"}
     assert stopping == {id for key in named for id in model.holders(key, cancelling=True)}, "stopping holders"
     cleaning = {key[keys.UNIQUE_HOLDER_ID] for key, _ in read_table(txn, Table.KEYS) if key[:2] == b"jy"}
-    assert cleaning <= {id for id, task in model.tasks.items() if task.reason == "cleanup"}, "cleaning holders"
+    assert cleaning <= {id for id, task in model.tasks.items() if task.is_cleaning_up}, "cleaning holders"
     overruns = {(each.session, each.fence): bool(each.resources) for each in overrun_record.read_all(txn)}
     assert overruns == dict.fromkeys(model.overruns.ended_early, False) | dict.fromkeys(model.overruns.by_attempt, True)
     for id, task in model.tasks.items():

@@ -23,6 +23,9 @@ class Cleanup:
     reason: str | None
     may_be_running: bool
     grace: int
+    started: int
+    has_unwound: bool = False  # It has reached that phase, or is to skip it.
+    ending_number: int = 0
     has_cancelled: bool = False
     stopped_count: int = 0
     has_child_stopped: bool = False
@@ -49,7 +52,7 @@ class Cleanups:
         has_failed = state in (State.CANCELLED, State.EXPIRED, State.DEAD) and reason != "replaced"
         return has_failed and not task.cleanup and any(model_records.asks_for_cleanup(r) for _, r in task.step_log[:1])
 
-    def start(self, task: Task, cleanup: Cleanup) -> None:
+    def start(self, task: Task, cleanup: Cleanup, *, may_be_running: bool) -> None:
         model = self.model
         task.state, task.reason, task.cleanup, task.cancelling = State.WAITING, "cleanup", cleanup, False
         task.checkpoint = task.pause = task.due = task.due_bounds = task.expires = task.deadline = None
@@ -57,7 +60,7 @@ class Cleanups:
         if task.limits is not None:
             task.limits.wake_at = None
         model.references.close_promises(task)
-        if cleanup.may_be_running:
+        if may_be_running:
             model.undos.hold(task)
         self.continue_later(task)
 
@@ -82,6 +85,8 @@ class Cleanups:
                     break
                 cleanup.has_child_stopped = True
             self.continue_later(task)
+        elif model.unwindings.is_due(task):
+            model.unwindings.start(task)
         elif task.undos and not task.is_undone:
             model.undos.schedule(task, was_interrupted=False)
         elif not self._wait(task, last := model.undos.last(task)):

@@ -28,7 +28,7 @@ def find_waiters(model: Model, task: Task, *, is_certain: bool = False) -> set[b
         if item.state not in FINAL_STATES
     }
     for id in awaited.keys() & model.tasks.keys():
-        if model.tasks[id].cleanup or not is_certain:
+        if model.tasks[id].reason == "cleanup" or not is_certain:
             awaited[id] |= model.cleanups.children_of(model.tasks[id])
     waiters = {task.id}
     while new := {id for id in awaited if id not in waiters and awaited[id] & waiters}:

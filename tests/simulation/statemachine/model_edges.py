@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from typing import TYPE_CHECKING, Any
 
+from tests.simulation.statemachine.model_unwinding import has_begun
 from tq.errors import InvalidRequest, InvalidState, TqError
 from tq.model.enums import FINAL_STATES, State, SubmitOutcome
 from tq.model.task_spec import ON_SUCCESS, Spec
@@ -162,7 +163,7 @@ class Edges:
 
     def validate_retry(self, task: Task) -> TqError | None:
         is_skipped = self.is_unreleased(task) and isinstance(self.evaluate(task), tuple)
-        return InvalidState("") if is_skipped or task.is_undone else None
+        return InvalidState("") if is_skipped or task.is_undone or has_begun(task) else None
 
     # ---- news --------------------------------------------------------------------------------------
 

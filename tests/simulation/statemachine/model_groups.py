@@ -485,7 +485,7 @@ class GroupSubmission:
 
     def _is_cancelled(self, id: bytes) -> bool:
         task = self.model.tasks[id]
-        state = task.cleanup.state if task.reason == "cleanup" else task.state
+        state = task.cleanup.state if task.is_cleaning_up else task.state
         return task.cancelling or (state is State.CANCELLED and task.reason != "replaced")
 
     def _is_new(self, id: bytes) -> bool:

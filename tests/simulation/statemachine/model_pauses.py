@@ -99,7 +99,7 @@ class Pauses:
             name = command.recorded if command.action == "skip" else command.call
             row = model_records.resolution(command.action, task.pause.body[0], name, command.by)
             task.step_log.append([self.model.time, row])
-            task.pause = None
+            task.pause, task.is_settled = None, False
         if task.reason == "diverged":
             self.model.waits.wake(task)
         return None

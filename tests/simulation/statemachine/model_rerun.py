@@ -29,6 +29,8 @@ def run_again(model: Model, command: c.RunAgain) -> Any:
         return InvalidState("")
     if command.rows != sorted(set(command.rows)) or any(row >= len(old.step_log) for row in command.rows):
         return InvalidRequest("")
+    if old.cleanup and any(0 < old.cleanup.ending_number <= row for row in command.rows):
+        return InvalidRequest("")
     if error := model.undos.validate_reuse(old, command.rows):
         return error
     spec, last = old.spec, model.undos.last(old)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from tests.simulation.statemachine.model_named_limits import waits_for_step
 from tests.simulation.statemachine.model_records import received_signal
+from tests.simulation.statemachine.model_unwinding import has_begun
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound, QueueFull, TqError
 from tq.model.enums import FINAL_STATES, SubmitOutcome
@@ -121,4 +122,6 @@ def _can_start(spec: Spec) -> bool:
 
 
 def _can_receive(task: Task) -> bool:
-    return task.state not in FINAL_STATES and not task.spec.promise and task.reason != "cleanup"
+    if task.is_cleaning_up:
+        return task.unwinding is not None and (task.reason == "asleep" or has_begun(task))
+    return task.state not in FINAL_STATES and not task.spec.promise

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from tests.simulation.statemachine.model_deadlocks import would_deadlock
 from tests.simulation.statemachine.model_key_limits import order_key_of
 from tests.simulation.statemachine.model_named_limits import waits_for_step
+from tests.simulation.statemachine.model_unwinding import SETTLED_MARK
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound
 from tq.model.enums import FAIL, FINAL_STATES, STEP_HEADER, SettleOutcome, State, SubmitOutcome
@@ -47,6 +48,7 @@ class Waits:
             return
         model.end_lease(task, None)
         task.released = True
+        task.is_settled = task.is_durable and any(more[:1] == [SETTLED_MARK] for more in body[3:4])
         task.attempt -= is_further
         task.awaited = (task.fence, body)
         task.wait_order = model.edges.next_position()
@@ -77,7 +79,7 @@ class Waits:
         """Schedule the cancellation of a finishing task's children."""
         own = [id for id, is_own in body[0] if is_own]
         for more in body[3:4]:
-            own += more
+            own += [id for id in more if id != SETTLED_MARK]
         if own:
             owner = task.id if task.step_log or task.checkpoint is not None or task.references else None
             self.model.groups.work_queue.append(("abandon", b"", own, (task.created, grace, owner)))
@@ -99,7 +101,7 @@ class Waits:
             if other.state is State.WAITING and ids & awaited:
                 return
         if owner in model.tasks:
-            is_ending = model.tasks[owner].state in FINAL_STATES or model.tasks[owner].reason == "cleanup"
+            is_ending = model.tasks[owner].state in FINAL_STATES or model.tasks[owner].cleanup
             if not is_ending and model.tasks[owner].grace is None:
                 return
             if id not in model.tasks[owner].own_promises:
@@ -114,7 +116,7 @@ class Waits:
 
     def find_predecessor(self, task: Task) -> bytes | None:
         spec = task.spec
-        has_key = spec.unique and spec.unique_ms is None
+        has_key = spec.unique and spec.unique_ms is None and not task.unwinding
         earlier = [*self.model.holders(spec.unique[0], cancelling=True), *self._cleaning(task)] if has_key else []
         return next(iter(earlier), None) or self.model.overruns.find_predecessor(spec)
 
@@ -133,7 +135,7 @@ class Waits:
             return each.spec.unique[0] if each.spec.unique and each.spec.unique_ms is None else None
 
         tasks = self.model.tasks.values() if key_of(task) else ()
-        return [each.id for each in tasks if each.reason == "cleanup" and key_of(each) == key_of(task)]
+        return [each.id for each in tasks if each.is_cleaning_up and key_of(each) == key_of(task)]
 
     def wait_for_predecessor(self, task: Task, due: int) -> bool:
         """Postpone a task and its time limits while it has a predecessor. Return whether it has one."""
@@ -168,6 +170,9 @@ class Waits:
         """Restart the children that were cancelled with the task, and then make it pending."""
         if self.wait_for_predecessor(task, task.due):
             return
+        if task.unwinding:
+            self.model.to_pending(task)
+            return
         if task.cancelled_children and order_key_of(task.spec) is not None:
             self.join_order(task)
             if not self.model.key_limits.holds_order_key(task):
@@ -193,7 +198,7 @@ class Waits:
         item = self.model.edges.item(id)
         if item is None or item.state in FINAL_STATES:
             return False
-        return item.grace is not None or item.reason == "cleanup" if id in self.model.tasks else item.cancelled
+        return item.grace is not None or item.is_cleaning_up if id in self.model.tasks else item.cancelled
 
     # ---- promises ----------------------------------------------------------------------------------
 

@@ -271,7 +271,7 @@ def test_continue_as_new_and_suspension_clean_up_nothing(cloud):
     handle = cloud.start(job)
     cloud.broker.advance(140)
     handle.cancel()
-    assert cloud.then_next() == "+0 finally +1 -1 next"
+    assert cloud.then_next() == "+0 finally +1 finally -1 next"
 
 
 @pytest.mark.slow
@@ -316,9 +316,8 @@ def test_retry_restarts_a_returned_workflow(cloud, fans_out):
     handle.result(timeout=3 * DAY)
 
 
-@pytest.mark.parametrize("wait_for_cleanup", [False, True])
-def test_cancelled_task_resumes_inside_its_try_block(cloud, wait_for_cleanup):
-    @cloud.saga(wait_for_cleanup=wait_for_cleanup)
+def test_cancelled_task_that_does_not_unwind_resumes_inside_its_try_block(cloud):
+    @cloud.saga(wait_for_cleanup=False)
     async def job() -> None:
         try:
             await sleep(100)
@@ -494,6 +493,7 @@ def test_explanation_follows_the_cleanup(broker, wait_for_cleanup, is_nested, re
     broker.advance(60)
     assert "cleanup" not in handle.explain().facts
     handle.cancel()
+    broker.advance(1)
     (compensation,) = broker.client.list_all(type="delete")
     facts = handle.explain().facts
     assert (facts["cleanup"], facts["cleanup_task"]) == ("stuck", compensation.id)
@@ -524,7 +524,7 @@ def test_explanation_names_a_child_that_outlives_its_parent(cloud, how):
     (orphan,) = cloud.broker.client.list_all(type="sleeper")
     facts = handle.explain().facts
     assert (facts["cleanup"], facts["unfinished_children"]) == ("scheduled", [[orphan.id, "sleeper", "waiting"]])
-    cloud.broker.client.cancel(orphan.id)
+    cloud.broker.client.cancel(orphan.id, wait=1)
     assert "unfinished_children" not in handle.explain().facts
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import logging
 import subprocess
+import sys
 from abc import ABCMeta
 from collections.abc import Callable
 from email import message_from_string
@@ -31,7 +32,7 @@ from tq.durable.errors.describe import NODES_MAX, describe_error
 from tq.durable.errors.packed import pack_error
 from tq.durable.errors.restore import restore_error
 from tq.model import step_record
-from tq.testing import inline
+from tq.testing import inline, memory_broker
 
 TOKEN = "canary0123456789"
 
@@ -362,3 +363,44 @@ def test_validation_error_of_a_durable_task_has_the_text_of_earlier_releases() -
     error = VALIDATION_ERRORS["wrong type"]
     without_link = str(error).rpartition("\n")[0]
     assert [str(each) for each in catch_around_step(error).copies] == [without_link] * 2
+
+
+LAZY_SHOP = """
+lazy import lazy_sdk
+from tq import App, sleep, step
+
+app = App()
+
+
+@step
+def pay() -> None:
+    lazy_sdk.charge()
+
+
+@app.durable_task(name="sell")
+def sell() -> str:
+    try:
+        pay()
+    except lazy_sdk.CardError:
+        outcome = "declined"
+    except Exception:
+        outcome = "free"
+    sleep(600)
+    return outcome
+"""
+
+
+def test_replay_matches_an_error_class_that_is_imported_lazily(tmp_path, monkeypatch):
+    (tmp_path / "lazy_sdk.py").write_text("class CardError(Exception): ...\ndef charge(): raise CardError\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    with memory_broker() as broker:
+        for is_first in (True, False):  # Each worker begins like a new process.
+            monkeypatch.delitem(sys.modules, "lazy_sdk", raising=False)
+            module = {"__name__": "lazy_shop"}
+            exec(LAZY_SHOP, module)
+            worker = broker.run(module["app"])
+            if is_first:
+                handle = module["sell"].submit()
+                broker.advance(60)
+                worker.stop()
+        assert handle.result(timeout=3600) == "declined"

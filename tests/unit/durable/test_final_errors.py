@@ -10,8 +10,8 @@ import pytest
 from tq import App, Retry, WaitTimeout, current, step
 from tq.testing import memory_broker
 
-FUTILE = ["finally", "raised again", "translated", "retry after"]
-CURABLE = ["no cleanup", "failing cleanup", "caught fallback", "other error", "mixed group", "plain task"]
+FUTILE = ["raised again", "translated", "retry after"]
+CURABLE = ["finally", "no cleanup", "failing cleanup", "caught fallback", "other error", "mixed group", "plain task"]
 
 
 @pytest.mark.parametrize("case", FUTILE + CURABLE)
@@ -87,8 +87,9 @@ def test_saga_is_compensated_without_waiting_for_futile_retries() -> None:
     def order() -> None:
         try:
             reserve()
-        finally:
+        except ConnectionError:
             close()
+            raise
 
     with memory_broker() as broker:
         broker.run(app)

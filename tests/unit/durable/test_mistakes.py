@@ -160,7 +160,7 @@ def test_cleanup_is_logged_only_if_it_is_skipped(cleanup: str, is_cancelled: boo
         finally:
             step(name="end")(lambda: None)()
 
-    job = app.durable_task(name="job")(in_thread if cleanup == "thread" else on_loop)
+    job = app.durable_task(name="job", wait_for_cleanup=False)(in_thread if cleanup == "thread" else on_loop)
     with structlog.testing.capture_logs() as logs, memory_broker() as broker:
         broker.run(app)
         handle = job.submit()
@@ -180,7 +180,7 @@ def test_cleanup_is_logged_only_if_it_is_skipped(cleanup: str, is_cancelled: boo
         ("retry after", "completed", 2),
         ("caught", "completed", 1),
         ("caught later", "completed", 1),
-        ("finally", "dead", 1),
+        ("raised again", "dead", 1),
         ("task group", "dead", 1),
         ("own snooze", "scheduled", 1),
     ],
@@ -202,12 +202,17 @@ def test_snooze_never_repeats_silently(decorator: str, case: str, state: str, ca
             else:
                 await resize()
         except Snooze as error:
+            if case != "no cleanup":
+                await notify()
             if case == "own snooze":
                 raise Snooze(600) from error
             if case != "caught" and not (case == "caught later" and next(runs)):
                 raise
+        except ExceptionGroup:
+            await notify()
+            raise
         finally:
-            if case != "no cleanup":
+            if case == "retry after":
                 await notify()
 
     task = getattr(app, decorator)(name="job")(job)

@@ -582,8 +582,9 @@ def test_handled_error_is_final(is_durable: bool) -> None:
     async def charge() -> None:
         try:
             await flaky("charge")
-        finally:
+        except Exception:
             await work("release")
+            raise
 
     task = Deployment(is_durable=is_durable)
     assert task.fails(charge) == task.fails(charge) == task.fails(charge)
@@ -745,8 +746,9 @@ def test_explain_reports_a_repeated_step_and_a_replayed_error() -> None:
     async def handles() -> None:
         try:
             await flaky("charge")
-        finally:
+        except Exception:
             await audit("order")
+            raise
 
     with memory_broker() as broker:
         broker.run(app)

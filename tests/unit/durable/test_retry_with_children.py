@@ -88,7 +88,7 @@ def test_child_that_an_operator_cancels_after_the_retry_stays_cancelled():
         broker.run(app)
         handle = parent.submit("suspended")
         broker.advance(20)
-        handle.cancel()
+        handle.cancel(wait=1)
         handle.retry()
         broker.advance(20)
         (child,) = broker.client.list(type=suspended.name).tasks

@@ -19,7 +19,7 @@ from tq.errors import InvalidRequest, NotFound, PermissionDenied, TqError
 from tq.model import task_spec
 from tq.model.enums import FAIL, FOLLOW, LIMITED, PROMISE_KEY_HEADER, WAIT
 from tq.model.positions import ITEM_ID
-from tq.model.reports import FailureBody, FollowBody, LimitedBody, WaitBody, stale_status
+from tq.model.reports import SETTLED_MARK, FailureBody, FollowBody, LimitedBody, WaitBody, stale_status
 from tq.model.views import AttemptError, ViewT
 from tq.protocol.access import restricted_names
 from tq.statemachine import stored_text
@@ -262,7 +262,7 @@ def _redact_wait(txn: ReadTxn, requester: Requester, wait: WaitBody) -> WaitBody
         return is_task_visible(txn, requester, id if workflow is None or workflow.is_submitted else workflow.last_step)
 
     awaited = [(id if is_visible(id) else NO_ID, is_child) for id, is_child in wait.awaited]
-    children = wait.other_children and list(filter(is_visible, wait.other_children))
+    children = wait.other_children and [id for id in wait.other_children if id == SETTLED_MARK or is_visible(id)]
     return wait._replace(awaited=awaited, other_children=children)
 
 

@@ -25,6 +25,7 @@ from tq.model.views import BlockedView, QueueView, count_in_state
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.blockers.counts import count_blocked
 from tq.statemachine.blockers.oldest import OldestBlocked
+from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.limits.gates import Gates
 from tq.statemachine.views import queries, queue_load
 from tq.statemachine.views.queue_load import count_running_calls
@@ -190,7 +191,9 @@ class QueueSummaryCache:
         if self._schedules.by_queue is not previously_blocked:
             queues = sorted({*queues, *(self._names.keys() & {*previously_blocked, *self._schedules.by_queue})})
         earlier = self._findings.by_queue
-        yield from self._findings.refresh(self._applier.txn, self._clock.monotonic_ms(), self._log_time.now_ms())
+        txn = self._applier.txn
+        workers = Workers(txn, fallbacks=self._applier.machine.fallbacks)
+        yield from self._findings.refresh(txn, self._clock.monotonic_ms(), self._log_time.now_ms(), workers)
         if (findings := self._findings.by_queue) != earlier:
             queues = sorted({*queues, *(self._names.keys() & {*earlier, *findings})})
         for queue in queues:

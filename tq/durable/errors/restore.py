@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tq.durable.errors.describe import PACKED, PLAIN_TASK_ERROR
 from tq.durable.errors.libraries import WORDING, has_earlier_wording, load_validation_error
@@ -30,21 +30,32 @@ from tq.model.step_record import StepRecord
 from tq.serialization.class_paths import decode, find_class
 from tq.serialization.codecs import Codec
 from tq.serialization.nested_values import COLLECTIONS
-from tq.util.warn_once import OnceLogger
 
 _COLLECTIONS_BY_NAME: Final = {cls.__name__: cls for cls in COLLECTIONS}
-_MISSING_CLASSES: Final = OnceLogger()
 
 
-def restore_error(codec: Codec, record: StepRecord) -> BaseException:
+class MissingClass(NamedTuple):
+    """The class of an error that ``step`` has raised, of which only the ``bases`` are loaded."""
+
+    step: str
+    bases: tuple[type, ...]
+    is_nested: bool
+
+
+type MissingClasses = dict[str, MissingClass]
+"""By class path."""
+
+
+def restore_error(codec: Codec, record: StepRecord, missing: MissingClasses | None = None) -> BaseException:
     """Rebuild the exception that a step raised, with a ``RemoteError`` for the original traceback as its cause.
 
-    If the exception cannot be rebuilt, return just the ``RemoteError``.
+    If the exception cannot be rebuilt, return just the ``RemoteError``. The classes that are not loaded are added
+    to ``missing``.
     """
     remote = RemoteError(*(record.error or ("Exception", "", "")))
     readers: list[Callable[[], BaseException | None]] = [partial(unpack_error, codec, record.raises)]
     if record.details:
-        readers.insert(0, partial(_Builder(codec, record).build, remote))
+        readers.insert(0, partial(_Builder(codec, record, {} if missing is None else missing).build, remote))
     for read in readers:
         try:
             error = read()
@@ -59,9 +70,10 @@ def restore_error(codec: Codec, record: StepRecord) -> BaseException:
 class _Builder:
     """Converts the nodes of one record to values."""
 
-    def __init__(self, codec: Codec, record: StepRecord) -> None:
+    def __init__(self, codec: Codec, record: StepRecord, missing: MissingClasses) -> None:
         self._codec = codec
         self._record = record
+        self._missing = missing
         self._enclosing: list[BaseException | None] = []
         self._messages: list[tuple[BaseException, str]] = []  # Inner errors come before those that contain them.
 
@@ -102,16 +114,7 @@ class _Builder:
         bases: tuple[Any, ...] = tuple(
             cls for cls in map(find_error_class, paths[1:]) if cls and not issubclass(RemoteError, cls)
         )
-        if not self._enclosing:
-            _MISSING_CLASSES.warn(
-                paths[0],
-                "Step %s raised %s, a class that is created at run time or whose module is not imported. An `except` "
-                "clause for that class cannot match the stored error. Catch %s instead, or handle the error inside "
-                "the step.",
-                self._record.name,
-                paths[0].replace(":", "."),
-                (*bases, RemoteError)[0].__name__,
-            )
+        self._missing.setdefault(paths[0], MissingClass(self._record.name, bases, is_nested=bool(self._enclosing)))
         return remote_class(paths[0], bases) if bases else None
 
     def _build_member(self, name: int | str, node: Any, label: str) -> Any:
@@ -221,14 +224,15 @@ class CodecOutage(Exception):
         self.error = error
 
 
-def restore_error_exactly(codec: Codec, record: StepRecord) -> BaseException:
+def restore_error_exactly(codec: Codec, record: StepRecord, missing: MissingClasses) -> BaseException:
     """Rebuild a stored error as a working codec would, or raise ``CodecOutage``."""
     watched = _WatchedCodec(codec)
-    error = restore_error(watched, record)
+    error = restore_error(watched, record, missing)
     if not watched.has_failed:
         return error
     _probe(codec)
-    return restore_error(codec, record)  # The codec works now, so a second failure is caused by the value.
+    # The codec works now, so a second failure is caused by the value.
+    return restore_error(codec, record, missing)
 
 
 def is_malformed(codec: Codec, decode: Callable[[], object], error: Exception) -> bool:

@@ -117,9 +117,13 @@ class History:
     def __init__(self) -> None:
         self.is_checked = False
         self.is_strict = False
+        self.has_shields = False  # A history of 0.15.0 may rely on a cancelled scope to cancel a cleanup call.
         self.has_guard = False
         self.has_prelude = False
         self.has_resolutions = False
+        self.has_ending = False  # Whether the task runs only to unwind (`unwinding.py`).
+        self.cancelled_order: int | None = None  # Where its function was cancelled, in the order of events.
+        self.cleanup_keys: set[bytes] = set()  # The operations that have a record after the ENDING row.
         self.refused_wait: tuple[int, str] | None = None  # The row number and name of the latest such note.
         # The history of each failed attempt, followed by that of the current attempt.
         self.attempts = [AttemptHistory()]
@@ -182,8 +186,13 @@ class History:
                 self.is_checked = True
             case Kind.GUARD:
                 self.has_guard = True
+            case Kind.ENDING:
+                self.has_ending = True
             case Kind.PASSED:
+                if step.is_cancellation:
+                    self.cancelled_order = self._next_event()
                 self.is_strict |= step.is_strict
+                self.has_shields |= step.has_shields
                 self.has_prelude |= step.has_prelude
                 if step.is_refused_wait:
                     self.refused_wait = (number, step.name)
@@ -214,6 +223,8 @@ class History:
                 self.reached_patches.clear()  # Code without the patch may have written this record.
                 if self.paused_steps:
                     self._forget_paused_step(step)
+                if self.has_ending:
+                    self.cleanup_keys.add(step.key)
                 self._add_operation(number, time_ms, step)
 
     def attempts_to_check(self) -> list[AttemptHistory]:

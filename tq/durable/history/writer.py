@@ -9,7 +9,7 @@ may be called from any thread.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from tq import limits
 from tq.attempt.checkpoints import create_loop_event
@@ -60,6 +60,8 @@ class StepWriter:
         self._context = context
         self._on_stored = on_stored
         self._unsent: list[Row] = []
+        self._records: list[bytes] = []  # The records of this run, which another call of the function must replay.
+        self._batch_times: list[tuple[int, int]] = []  # The length of that list and the cluster time, for each batch.
         self._is_sending = False  # Whether a batch is in flight.
         self._join_batch: RowAdder | None = None  # Adds a record to that batch, if the channel allows that.
         self._batch_rows = 0
@@ -88,6 +90,7 @@ class StepWriter:
             )
         else:
             self._unsent.append((record, undo, has_progressed))
+            self._records.append(record)
         self._send()  # A prepended record must be sent in either case, because the run waits for it.
 
     def fail_attempt(self, failure: BaseException) -> None:
@@ -101,6 +104,14 @@ class StepWriter:
         """
         # The record has no compensation task, and does not count as progress.
         self._unsent.append((record, None, False))
+        self._records.append(record)
+
+    def list_rows(self, now_ms: int) -> list[list[Any]]:
+        """Return this writer's records as ``[cluster time, record]``. Those that are not stored yet get ``now_ms``."""
+        rows: list[list[Any]] = []
+        for count, time_ms in [*self._batch_times, (len(self._records), now_ms)]:
+            rows += [[time_ms, record] for record in self._records[len(rows) : count]]
+        return rows
 
     @property
     def next_unsent_number(self) -> int:
@@ -251,6 +262,7 @@ class StepWriter:
 
     def _report_times(self, stored_ms: int) -> None:
         self._stored_ms = stored_ms
+        self._batch_times.append((len(self._records) - len(self._unsent), stored_ms))
         while self._time_requests and self._time_requests[0][0] < self.next_number:
             self._time_requests.pop(0)[1](stored_ms)
 

@@ -122,7 +122,7 @@ def _submit_and_wait_durably(context: DurableContext, workflow: AnyWorkflow, tim
     is_recorded = yield from begin_submission(operation, workflow, is_step=True)
     # An earlier run stored the result or the error.
     if operation.has_outcome:
-        return operation.replay()
+        return _replay(operation)
     # An earlier run finished waiting, but could not store the result.
     if operation.has_ended:
         return (yield from _fetch_unstored_result(operation, restore_handle(operation, workflow)))
@@ -186,7 +186,7 @@ def await_result(context: DurableContext, handle: HandleInterface, timeout: Seco
     operation = DurableOperation(context, name, digest(b"handle\0", to_bytes("id", handle.id)), *hint)
     is_recorded = yield from operation.begin()
     if operation.has_outcome:
-        return operation.replay()
+        return _replay(operation)
     if operation.has_ended:
         return (yield from _fetch_unstored_result(operation, handle))
 
@@ -203,6 +203,17 @@ def await_result(context: DurableContext, handle: HandleInterface, timeout: Seco
 
 
 # ---- Shared helpers ----------------------------------------------------------------------------------
+
+
+def _replay(operation: DurableOperation) -> Any:
+    """Return or raise a wait's stored outcome. A definitive failure ends the task even if a cleanup has delayed it."""
+    waits = operation.step_log.waits
+    try:
+        return operation.replay()
+    except (TaskFailed, TaskCancelled, TaskExpired, TaskSkipped) as error:
+        if _is_definitive(error) and not waits.is_from_waits(error):
+            waits.failures.append(WaitFailure(error, None, is_final=True))
+        raise
 
 
 class _Wait:

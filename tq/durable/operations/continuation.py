@@ -66,6 +66,10 @@ def request_continuation(
     """Note a call of ``continue_as_new``. The caller then raises ``ContinueAsNew``."""
     if CHECK.get() is not None:  # The function only replays a failed attempt, and the retry follows.
         return
+    if context.step_log is not None:
+        step_log = context.ensure_step_log()
+        if step_log.is_rehearsal or step_log.is_unwinding or step_log.dismiss_if_class_loaded():
+            return
     passed_ids = find_passed_ids()
     # A run without steps needs a history too, if it may be passing on a child of its own or of an earlier run.
     early_count = len(context.early_submissions or ())

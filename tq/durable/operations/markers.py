@@ -87,7 +87,7 @@ def _look_up_patch(name: str, *, is_deprecated: bool) -> bool:
         if not is_deprecated:
             _note_if_overtaken(step_log, name)
         # Stop the caller if this run of the task has already ended or is stopping.
-        step_log.check_open()
+        step_log.check_call()
         key = digest(b"patch\0", name.encode())
         step_log.look_up(key)  # This marks the patch's record as replayed, if there is one.
         # `patches` caches this run's results. `history.patches` has the names that returned True in earlier runs.
@@ -183,7 +183,7 @@ def history_size() -> HistorySize:
     if step_log is None:
         return HistorySize()
     with step_log.writer.lock:
-        step_log.check_open()
+        step_log.check_call()
         # Counting calls per preceding step keeps the keys stable if a deploy adds a call elsewhere.
         previous_key = PREVIOUS_STEP_KEY.get()
         key = occurrence_key(digest(b"size\0", previous_key), step_log.size_call_counts[previous_key])
@@ -200,7 +200,7 @@ def history_size() -> HistorySize:
 
 def set_value(context: DurableContext, name: str, value: Any, hint: Any, content_type: str, data: bytes) -> None:
     """Publish ``value``, which the task's codec has encoded as ``data``, unless the call is being replayed."""
-    channel, step_log = context.channel, context.step_log
+    channel, step_log = context.channel, context.step_log and context.ensure_step_log()
     assert channel is not None
     if forks.is_forked():
         raise InvalidState(
@@ -208,7 +208,8 @@ def set_value(context: DurableContext, name: str, value: Any, hint: Any, content
         )
     _count_name(context, name)
     if step_log is not None and CURRENT_STEP.get() is None:
-        if step_log.is_stopping or step_log.is_dry_run:
+        if step_log.dismiss_if_class_loaded() or step_log.is_stopping or step_log.is_dry_run:
+            step_log.has_refused_call = True
             return  # A `finally` block also runs when the task is suspended, which is not the block's real end.
         if step_log.is_durable:
             _record(step_log, name, _identify(name, value, hint, data), content_type, data)

@@ -10,6 +10,7 @@ is the *retry check* (``is_verifying_code``). ``entries.py`` explains ``step_log
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -25,7 +26,7 @@ from tq.calls.nodes import NodeTask
 from tq.client.restricted_hooks import Route
 from tq.client.specs import TaskSpec
 from tq.client.task_records import Retry
-from tq.durable.context import DurableContext, unrecorded
+from tq.durable.context import DurableContext, is_last_attempt, unrecorded
 from tq.durable.errors.describe import describe_error
 from tq.durable.errors.packed import pack_error
 from tq.durable.errors.restore import CodecOutage, restore_error_exactly
@@ -39,6 +40,7 @@ from tq.durable.operations.pauses import StepFailed, pause_at_stored_outcome
 from tq.durable.operations.submit_records import record_early_submissions
 from tq.durable.operations.wrong_calls import check_not_skipped
 from tq.durable.replay import cancellations
+from tq.durable.replay.blocks import REHEARSALS_MAX, Action
 from tq.durable.replay.branches import (
     PREVIOUS_STEP_KEY,
     STARTED_OPERATIONS,
@@ -50,6 +52,8 @@ from tq.durable.replay.branches import (
 from tq.durable.replay.cancellations import expired_timeout_depth
 from tq.durable.replay.matching import Call, EntryTest, RecordTest
 from tq.durable.replay.sequencer import CHECK, Waiter
+from tq.durable.replay.unwinding import CANCELLED_CALL
+from tq.durable.replay.warnings import warn_interrupted_step
 from tq.errors import InvalidRequest
 from tq.model import step_record
 from tq.model.enums import STEP_HEADER
@@ -83,6 +87,8 @@ class DurableOperation(Call):
 
     has_ended = False
     """Whether an earlier run ended the operation, with or without a stored result. ``begin`` sets this."""
+    is_passed_over = False
+    """Whether a rehearsal has given the operation the result None (``blocks.py``). ``begin`` sets this."""
     needs_start_record = True
     """Whether ``record_starting`` stores anything."""
     has_start_record = False
@@ -90,7 +96,10 @@ class DurableOperation(Call):
     """Whether the readings of ``now()`` during the operation belong to a signal, so that a replay repeats them."""
     child_ids: list[str] | None = None
     """The IDs that a submission has derived from its key, which no longer changes after ``begin``."""
+    inherited_error: BaseException | None = None
+    """The exception that was being handled where the step was created or called, before another branch ran it."""
     _is_matched = False
+    _is_in_last_handler = False  # Whether the task's last attempt has made the call while it was handling an error.
     _key_choice: KeyChoice | None = None
     _started_ms: int | None = None
     decode_again: Callable[[int], Effects[Any]] | None = None  # For an unstored result whose decoding read the clock.
@@ -129,6 +138,7 @@ class DurableOperation(Call):
         """
         self.step_log = step_log = context.ensure_step_log()
         self._sequencer, self._errors = step_log.sequencer, step_log.errors
+        self._handled_error = sys.exception()
         # A branch that is left over from the retry check must not start anything.
         if (check := CHECK.get()) is not None and check.is_stopped:
             raise create_stop_error()
@@ -184,8 +194,11 @@ class DurableOperation(Call):
                 which can happen before the task is known to be durable.
         """
         self.match(is_step=is_step)
+        if self._needs_review and (yield from self._review()):
+            return True
         try:
-            yield from self._settle_errors()
+            if not self.awaits_ending:
+                yield from self._settle_errors()
             yield from self._await_start(is_step=is_step)
         except BaseException as error:
             # The sequencer must no longer wait for this operation.
@@ -193,6 +206,9 @@ class DurableOperation(Call):
             if is_cancellation(error):
                 yield from self._cancel_start(error)
             raise
+        if self.has_ended and (blocks := self.step_log.blocks) and (stopped := blocks.find_substitute(self.key)):
+            self._add_pending(stopped)
+            raise stopped
         if self.entry is not None:
             self.needs_start_record, self.has_start_record = False, self.entry.has_start_record
             if self.entry.step.kind is Kind.STARTING:  # The operation has taken that record's key, and starts afresh.
@@ -203,6 +219,70 @@ class DurableOperation(Call):
         if self.entry is None and self._key_choice is not None and not self.step_log.is_checked:
             append_note(self.step_log, self.key, self._key_choice)
         return self.entry is not None and self.entry.step.kind is not Kind.BEGUN
+
+    @property
+    def _needs_review(self) -> bool:
+        log = self.step_log
+        return bool(self._handled_error or self.inherited_error or self._errors.pending or log.unwinding)
+
+    def _review(self) -> Effects[bool]:
+        """Apply the rules for ``finally`` and ``with`` blocks, and return whether the call is passed over."""
+        log, blocks = self.step_log, self.step_log.blocks
+        is_main = log.is_main_branch()
+        inherited = None if is_main else self.inherited_error
+        if log.unwinding is not None and not (blocks and blocks.has_struck):
+            log.unwinding.admit(self, self._handled_error or inherited)
+            if self.awaits_ending and blocks is not None and (stopped := blocks.find_substitute(self.key)):
+                self._sequencer.abandon(self)
+                self._add_pending(stopped)
+                raise stopped
+            if self.awaits_ending and log.unwinding.is_cancelled:  # The function has swallowed its cancellation.
+                self.awaits_ending = not (yield from self._is_finishing())
+                log.unwinding.stop_again(self)
+        if blocks is None or self.awaits_ending or self.context.continue_request is not None:
+            return False
+        # A `def` function could be waiting for another thread in a way that stopping that thread never ends.
+        handled = self._handled_error or inherited if is_main or log.is_async else inherited
+        if (yield from self._rehearse(lambda: blocks.review(self, self._branch, handled))) is Action.RUN:
+            self._is_in_last_handler = isinstance(handled, Exception) and is_last_attempt(self.context)
+            return False
+        if blocks.probe is None and not log.is_alongside:
+            log.is_repeating = False  # No other call of the function may run the code that follows.
+        record = StepRecord(Kind.RESULT, self.key, self.name)
+        self.entry, self.has_ended, self.is_passed_over = Entry(record, 0, -1, 0, 0, record), True, True
+        return True
+
+    def _rehearse(self, decide: Callable[[], Action]) -> Effects[Action]:
+        """Return the result of ``decide``, after any rehearsals that it asks for.
+
+        The function is normally stopped for them, and called again afterwards. That would interrupt running steps, so
+        a coroutine has them made alongside the function instead, and a thread does without them.
+        """
+        log = self.step_log
+        assert log.blocks is not None
+        findings = log.blocks.findings
+        while True:
+            if not log.is_rehearsal and findings.is_rehearsing:
+                yield Effect(lambda: None, partial(log.writer.await_until, lambda: not findings.is_rehearsing))
+            with log.writer.lock:
+                self._check_open()
+                if findings.is_rehearsing and not log.is_rehearsal:
+                    if self._branch.task is None:
+                        return Action.RUN
+                    continue
+                if (action := decide()) is not Action.REHEARSE:
+                    return action
+                if findings.rehearsal_count >= REHEARSALS_MAX and not log.is_rehearsal:
+                    findings.give_up()
+                    return Action.RUN
+                if log.is_idle():
+                    log.dismiss()
+                    raise Stopped
+            if findings.rehearse_alongside is None or self._branch.task is None:
+                findings.give_up()
+                return Action.RUN
+            if (yield Effect(bool, findings.rehearse_alongside)):
+                log.dismiss()
 
     def _settle_errors(self) -> Effects[None]:
         """Make the errors that the calling branch has caught final, because this operation can depend on them.
@@ -223,8 +303,9 @@ class DurableOperation(Call):
         not have to wait for a replay to finish.
         """
         self.match(is_step=True)
-        if self.entry is not None or self._key_choice or self._errors.pending or self._sequencer.must_hold_new_calls:
+        if self.entry is not None or self._key_choice or self._needs_review or self._sequencer.must_hold_new_calls:
             return False
+        self.step_log.is_repeating = False
         if self.step_log.deferred_readings:
             self.step_log.record_deferred_readings()
         # tq checks this flag when it works out whether this coroutine or thread has caught another step's error.
@@ -239,7 +320,7 @@ class DurableOperation(Call):
         step_log = self.step_log
         if self.context.cancelled and self.has_effect and self.key not in self._sequencer.matcher.unmatched:
             check_not_skipped(self.context, self.name)
-        step_log.check_open()
+        step_log.check_call()
         step_log.match(self, self._branch.task)
         # After a change to the task's code, a different call may already have taken this key's entry. Try the next
         # number.
@@ -270,15 +351,45 @@ class DurableOperation(Call):
                 # The recorded cancellation is not raised, so it no longer counts as an error that the task must handle.
                 self._errors.unhandled_keys.pop(self.key, None)
                 continue
-            if not (yield from self._wait_in_replay(self._sequencer.hold)):
-                return
-            self._check_open()
+            if (yield from self._wait_in_replay(self._sequencer.hold)):
+                self._check_open()
             # The wait ended without a new match, so the operation may run.
             if self.entry is entry:
+                if self.awaits_ending:
+                    yield from self._receive_ending()
+                if self.step_log.is_rehearsal:
+                    raise Stopped
+                self.step_log.is_repeating = False
                 return
             # The match can change this call's key. The next step records that key as its predecessor, so update it.
             if is_step:
                 PREVIOUS_STEP_KEY.set(self.key)
+
+    def _is_finishing(self) -> Effects[bool]:
+        """Return whether this call of an unwinding task is cleanup, although no cancellation is passing its block."""
+        unwinding = self.step_log.unwinding
+        assert unwinding is not None
+        if unwinding.may_finish(self):
+            yield from self._rehearse(partial(unwinding.review, self, self._branch, self._handled_error))
+        return unwinding.is_finishing(self)
+
+    def _receive_ending(self) -> Effects[None]:
+        """Raise the cancellation of an unwinding task, unless this is a cleanup call that must finish first."""
+        unwinding = self.step_log.unwinding
+        assert unwinding is not None
+        if not (unwinding.is_cancelled or unwinding.is_replayed) and (yield from self._is_finishing()):
+            self.awaits_ending = False
+            yield from self._settle_errors()
+            return
+        if self.is_step and self.entry is not None and not self.step_log.is_dry_run and not unwinding.is_replayed:
+            warn_interrupted_step(self.context, self.name)
+        if self.step_log.is_async:
+            yield from self._wait(self._sequencer.park(self))
+            self._check_open()
+        unwinding.note_cancellation()
+        if self.step_log.is_main_branch():
+            CANCELLED_CALL.set(unwinding)
+        raise Stopped
 
     def _wait_in_replay(self, enqueue: Callable[[Call], Waiter | None]) -> Effects[bool]:
         """Join one of the sequencer's queues and wait for this operation's turn. Return whether it had to wait.
@@ -435,9 +546,16 @@ class DurableOperation(Call):
         # In a thread pool, raising this error could cancel items that have not started yet, such as those of
         # `pool.map`. The retry check would then miss their calls, so this thread first lets the others make them.
         is_retried = self._sequencer.is_verifying_code and self.key in self.step_log.history.attempts[-1].retried
-        if is_retried and self._branch.task is None and not self.step_log.is_main_branch():
+        originals = {} if self.step_log.blocks is None else self.step_log.blocks.findings.originals
+        is_repeated = is_retried or self.key in originals
+        if is_repeated and self._branch.task is None and not self.step_log.is_main_branch():
             self._sequencer.let_threads_catch_up()
         error = self._restore_error(record)
+        if self.key in originals:  # This run has raised the error, in an earlier call of the function.
+            original, traceback = originals[self.key]
+            self._errors.add_original(error.with_traceback(traceback), original)
+        self.step_log.waits.note_replayed_error(self.key, error)
+        self._note_failure()
         # The task has not caught this error before, so track whether it does now.
         if self.step_log.is_checked and not self.entry.is_final:
             self._add_pending(error)
@@ -449,7 +567,7 @@ class DurableOperation(Call):
     def _restore_error(self, record: StepRecord) -> BaseException:
         """Rebuild a stored error. During an outage of the codec, the function would get another class, so it stops."""
         try:
-            return restore_error_exactly(self._codec, record)
+            return restore_error_exactly(self._codec, record, self.step_log.missing_classes)
         except CodecOutage as outage:
             pause_at_stored_outcome(self.step_log, self.key, self.name, outage.error)
 
@@ -495,6 +613,9 @@ class DurableOperation(Call):
         self._is_sleeping = record[KIND_OFFSET] == Kind.SLEEP
         if self.step_log.unrecorded_argument_defaults:
             extras |= stored_defaults.take_argument_extras(self.step_log, record)
+        if self._is_in_last_handler:
+            # Cleanup that succeeds must not give its error new attempts. Cleanup that fails needs them.
+            continues = record is self._failure and self.key not in self.step_log.history.attempts[-1].retried
         self.step_log.append_record(record, undo, continues, self._extras() | extras)
 
     def _extras(self) -> dict[str, Any]:
@@ -572,8 +693,15 @@ class DurableOperation(Call):
                 error = self._restore_error(step_record.decode(record)).with_traceback(error.__traceback__)
                 # The copy can lack attributes, so keep the original for retry predicates such as `retry_on`.
                 self._errors.add_original(error, original)
+                if self.step_log.blocks is not None:
+                    self.step_log.blocks.findings.originals[self.key] = original, error.__traceback__
+            self._note_failure()
         self._add_pending(error, b"" if self._stores_at_once(error) else record)
         return error
+
+    def _note_failure(self) -> None:
+        if self.step_log.unwinding is not None:
+            self.step_log.unwinding.note_failure(self)
 
     def _stores_at_once(self, error: BaseException) -> bool:
         """Return whether an error is stored when it occurs, instead of when the task function has handled it."""
@@ -597,7 +725,7 @@ class DurableOperation(Call):
         stopping the task and a failed write to the history.
         """
         step_log = self.step_log
-        if not self._is_recording or error is step_log.writer.failure:
+        if not self._is_recording or error is step_log.writer.failure or step_log.is_rehearsal or self.awaits_ending:
             return None
         if any(isinstance(part, (Stopped, GeneratorExit)) for part in parts_of(error)):
             return None
@@ -636,8 +764,10 @@ class DurableOperation(Call):
         """
         if not self.is_step and is_cancellation(error):
             note_cancelled_wait(self.context, self.name)
-        with self.step_log.writer.lock:
-            self._errors.add_pending(self.key, self.name, error, self._branch, self.is_step, record, self._extras())
+        log = self.step_log
+        details = self.is_step, record, self._extras(), log.is_async or log.is_main_branch()
+        with log.writer.lock:
+            self._errors.add_pending(self.key, self.name, error, self._branch, *details)
 
     def record_result(self, value: Any, *, bytes_max: int | None = None, **extras: Any) -> Any:
         """Record a result, and return it as deserialized, so that the first run sees the same value as a replay.

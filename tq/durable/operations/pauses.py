@@ -78,6 +78,8 @@ def pause_at(
     key = blake2b(identity + (b"" if step is None else step.after), digest_size=step_record.KEY_BYTES).digest()
     extras = {} if step is None else {"paused_step": step.key, "after": step.after, "ordinal": step.ordinal}
     with step_log.writer.lock:
+        if step_log.is_rehearsal:
+            step_log.dismiss()
         if _is_interrupted(step_log):  # Another branch may have ended the run while the predicates were running.
             return False
         is_repeat = step_log.was_paused and key in step_log.history.unreadable_notes

@@ -23,6 +23,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any, Final, NamedTuple
 
+from tq import limits
 from tq.attempt.outcomes import cluster_too_old
 from tq.calls.effects import Effects, client_call
 from tq.calls.nodes import TaskNode
@@ -355,6 +356,8 @@ def _send_durably(
         return id
 
     is_recorded = yield from operation.begin(is_step=False)
+    if operation.is_passed_over:
+        return bytes(limits.ID_BYTES)
     if operation.has_outcome:  # An earlier run recorded an error, for example because the receiver had finished.
         operation.replay()  # This raises the error.
     return operation.ids[0] if is_recorded else (yield from operation.perform(send_and_record()))

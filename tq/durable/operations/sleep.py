@@ -81,6 +81,7 @@ def _sleep_durably(context: DurableContext, for_ms: int | None, until_ms: int | 
         # Matches a sleep that had the same duration, but followed another step.
         same_call=lambda record: record.kind is Kind.SLEEP and record.for_ms == for_ms,
     )
+    operation.returns_none = True
     is_recorded = yield from operation.begin()
     # A sleep stores no result, so a stored outcome is an error, which `replay` raises again. A sleep that ended
     # normally in an earlier run has only `has_ended` set, and returns immediately.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context as Variables
@@ -33,7 +34,7 @@ from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.runtime.frames import caller_frame
 from tq.util.event_loop import current_loop_library, is_async_callable
 from tq.util.libraries import list_hooks
-from tq.util.running_task import CURRENT_STEP, is_worker, unrecorded_clock
+from tq.util.running_task import CURRENT_STEP, OWN_STEP_LOG, is_worker, unrecorded_clock
 from tq.util.seconds import Seconds
 from tq.verdicts import Stopped
 
@@ -85,9 +86,11 @@ class BaseStep[**P, R]:
         # the creating coroutine or thread and its context variables, so that such threads can call the step.
         self._creator_branch: Branch | None = None
         self._creator_variables: Variables | None = None
+        self._creator_error: BaseException | None = None
         if CURRENT.get(None) is not None:
             self._creator_branch = current_branch()
             self._creator_variables = copy_context()
+            self._creator_error = sys.exception()
 
     def __repr__(self) -> str:
         return f"<step {self.identity.name}>"
@@ -129,6 +132,7 @@ class BaseStep[**P, R]:
         self, context: DurableContext, args: tuple[Any, ...], kwargs: dict[str, Any], creator: Branch | None = None
     ) -> StepCall:
         call = self._call_class(self.identity, context, args, kwargs, creator)
+        call.inherited_error = self._creator_error
         if self.undo is not None:
             call.has_undo = True
             call.declare_undo(self.undo)
@@ -159,20 +163,27 @@ class BaseStep[**P, R]:
         """Return the coroutine for an async step call. Refuse the call if the code discards it without ``await``."""
         context = CURRENT.get(None)
         if context is None:
-            return self._run(args, kwargs, None, None)
+            return self._run(args, kwargs)
         # tq tracks which coroutine started which, to know where a step's error is caught. The returned coroutine may be
         # run as a separate asyncio or trio task, so register the calling coroutine now as its parent.
         current_branch()
         # Such a separate task does not have the caller on its stack.
         site = current_site() if context.step_log is not None and context.step_log.is_rerun else None
         token, caller = object(), caller_frame(2)
-        coroutine = self._run(args, kwargs, site, token)
+        coroutine = self._run(args, kwargs, site, token, sys.exception())
         is_discarded = check_awaited(context, self.identity.name, caller, coroutine)
         if not is_discarded and context.channel is not None and CURRENT_STEP.get() is None:
             context.ensure_step_log().unstarted_steps.add(token, coroutine, self.identity.name, caller)
         return coroutine
 
-    async def _run(self, args: tuple[Any, ...], kwargs: dict[str, Any], site: CallSite | None, token: object) -> R:
+    async def _run(
+        self,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        site: CallSite | None = None,
+        token: object = None,
+        handled_error: BaseException | None = None,
+    ) -> R:
         """Return an async step's recorded outcome, or else await its function. See ``BlockingStep``."""
         if (running := CURRENT.get(None)) is not None and running.step_log is not None:
             running.step_log.unstarted_steps.note_start(token)
@@ -182,9 +193,12 @@ class BaseStep[**P, R]:
                 return await arun_effects(limits.run_nested(functools.partial(self.function, *args, **kwargs)))  # type: ignore[no-any-return]
             with self._standalone_context():
                 return await self.function(*args, **kwargs)  # type: ignore[no-any-return]
+        if (log := OWN_STEP_LOG.get()) is not None and (shield := log.find_shield()) is not None:
+            with shield:
+                return await self._run(args, kwargs, site, None, handled_error)
         try:
             call = self._create_call(context, args, kwargs)
-            call.site = site
+            call.site, call.inherited_error = site, handled_error or call.inherited_error
             can_start, function = call.begin_immediately(), call.bind(self.function)
             if not can_start:
                 await arun_effects(call.begin())

@@ -166,6 +166,8 @@ def _submit_durably[H: HandleInterface](
     operation = create_operation(context, workflow.name, fingerprint_nodes(workflow.nodes, submit_key))
     step_log = operation.step_log
     is_recorded = yield from begin_submission(operation, workflow, is_step=False)
+    if operation.is_passed_over:
+        return restore_handle(operation, workflow)
     # A successful submission records only IDs, so an outcome is an error, which `replay` raises.
     if operation.has_outcome:
         return operation.replay()  # type: ignore[no-any-return]

@@ -210,15 +210,17 @@ def check_not_dropped(context: DurableContext, name: str) -> None:
 def check_not_skipped(context: DurableContext, name: str) -> None:
     """Warn if an attempt that was told to stop calls the step or submission ``name``, as a ``finally`` block does.
 
-    A task that is suspended, is paused or has lost its lease makes the call again when it resumes.
+    A task that is suspended, is paused or has lost its lease makes the call again when it resumes. So does one that
+    will unwind.
     """
     log = context.step_log
     if not context.cancelled or context.lost or log is None or log.is_stopping or log.is_dry_run:
         return
-    if name not in log.skipped_names and len(log.skipped_names) < SKIPPED_NAMES_MAX:
+    will_unwind = log.is_durable and log.children is not None
+    if not will_unwind and name not in log.skipped_names and len(log.skipped_names) < SKIPPED_NAMES_MAX:
         log.skipped_names.add(name)
         hint = (
-            "no step starts after a cancellation, deadline, timeout or forced shutdown, even in `finally`, unless the "
-            "task is retried. If this step cleans up, declare it as a compensation with `@step(undo=...)`."
+            "in this task, no step starts after a cancellation, deadline, timeout or forced shutdown, unless the task "
+            "is retried. If this step cleans up, use `@app.durable_task` without `wait_for_cleanup=False`."
         )
         warn(context, "step was skipped, because its task is being stopped", step=name, hint=hint)

@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar, copy_context
 from itertools import count
@@ -83,6 +84,8 @@ class PendingError:
         existing_tasks: The asyncio tasks that existed when the error was raised. Some of them get their ``Branch`` only
             later, at their first step, so ``sequence`` cannot order them.
         waiting_tasks: The asyncio tasks that were waiting for ``branch`` when the error was raised, nearest first.
+        is_replaceable: Whether a probe may replace the error where the operation raises it (``blocks.py``). A ``def``
+            function could wait forever for a thread or event loop that ``Stopped`` has ended.
     """
 
     key: bytes
@@ -96,6 +99,7 @@ class PendingError:
     frames: frozenset[FrameType]
     existing_tasks: frozenset[Any]
     waiting_tasks: tuple[Any, ...]
+    is_replaceable: bool = True
     sequence: int = attrs.field(factory=lambda: next(_sequence))
 
 
@@ -339,3 +343,10 @@ def was_reraised_elsewhere(pending: PendingError) -> bool:
 
 def _has_reached_current_stack(error: BaseException) -> bool:
     return not set(traceback_frames(error)).isdisjoint(current_frames())
+
+
+def has_ended(branch: Any) -> bool:
+    """Return whether a thread or an asyncio task has ended. A trio task does not tell."""
+    if isinstance(branch, threading.Thread):
+        return not branch.is_alive()
+    return hasattr(branch, "done") and bool(branch.done())

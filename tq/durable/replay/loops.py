@@ -325,14 +325,16 @@ def find_busy_branch(
     return None
 
 
-def are_all_blocked(context: object, waiting: Collection[Any], *, allows_locks: bool = True) -> bool:
+def are_all_blocked(
+    context: object, waiting: Collection[Any], *, allows_locks: bool = True, must_be_branches: bool = True
+) -> bool:
     """Return whether each branch is in ``waiting``, or waits for other branches directly or, if allowed, for a lock.
 
     ``waiting`` must not be empty. The caller must be on the branches' event loop, but need not be a branch.
     """
     branch = next(iter(waiting))
     tasks = set(trio_branches(context, branch) if _is_trio_task(branch) else _asyncio_branches(context)) - {None}
-    return tasks.issuperset(waiting) and all(
+    return (tasks.issuperset(waiting) or not must_be_branches) and all(
         _is_joining(task, frames := task_frames(task), tasks) or (allows_locks and _is_synchronizing(frames))
         for task in tasks.difference(waiting)
     )

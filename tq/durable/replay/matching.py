@@ -42,6 +42,8 @@ class Call:
         has_effect: Whether this is a step, a submission or a sent signal, and not only a wait.
         is_bare: Whether this is a step without arguments, which only the previous step identifies.
         has_undo: Whether this is a step with a compensation.
+        returns_none: Whether the call's result is known to be None.
+        awaits_ending: Whether the task is unwinding, and the call may be the one to cancel (``unwinding.py``).
         same_place: Tests whether a record was made at this place in the code, although with other arguments.
         same_call: Tests whether a record was made by an equal call, although after another step.
         can_use: Tests whether an operator may assign another call's entry to this one. None selects the
@@ -62,6 +64,8 @@ class Call:
     has_effect = False
     is_bare = False
     has_undo = False
+    returns_none = False
+    awaits_ending = False
     same_place: RecordTest | None = None
     same_call: RecordTest | None = None
     can_use: EntryTest | None = None
@@ -83,14 +87,14 @@ class Matcher:
         self._history = history
         self._attempt_history = attempt_history
         # Every entry that a call can match, by key.
-        self._entries = attempt_history.reusable | attempt_history.required
+        self.entries = attempt_history.reusable | attempt_history.required
         self._matched: set[bytes] = set()  # The keys of the entries that calls have matched.
         self.rejection = ""  # Why an operator's assignment of an entry to a call was not applied.
         # A record's fallback key, which survives some changes to the call, mapped to its main key.
-        self._second_keys = {entry.first_record.second_key: key for key, entry in self._entries.items()}
+        self._second_keys = {entry.first_record.second_key: key for key, entry in self.entries.items()}
         # The keys of the entries that register the compensations of a submission's tasks, by the submission's key.
         self._parts: dict[bytes, list[bytes]] = {}
-        for key, entry in self._entries.items():
+        for key, entry in self.entries.items():
             if entry.step.part_of:
                 self._parts.setdefault(entry.step.part_of, []).append(key)
         required = sorted(attempt_history.required.items(), key=lambda item: item[1].start_order)
@@ -132,7 +136,7 @@ class Matcher:
 
     def take(self, key: bytes) -> Entry | None:
         """Mark the entry with this key as matched, and return it. Return None if there is none."""
-        entry = self._entries.get(key)
+        entry = self.entries.get(key)
         if entry is not None:
             self._matched.add(key)
             self.unmatched.pop(key, None)
@@ -142,7 +146,7 @@ class Matcher:
 
     def find(self, key: bytes) -> Entry | None:
         """Return the entry with this key without matching it, or None."""
-        return self._entries.get(key)
+        return self.entries.get(key)
 
     def is_taken(self, key: bytes) -> bool:
         return key in self._matched
@@ -154,14 +158,14 @@ class Matcher:
         keys (``second_key``) of the entries and of the call come last. They still identify a call after its main key
         has changed, for example because an argument's class has gained a field with a default.
         """
-        if not self._entries:
+        if not self.entries:
             return
         previously_matched_key = self._history.key_aliases.get(call.key)
         keys = [call.key, previously_matched_key, self._second_keys.get(call.key)]
         for fallback in filter(None, (call.second_key, *call.old_keys)):
             keys += [self._second_keys.get(fallback), fallback]
         for key in keys:
-            if key is not None and key in self._entries and key not in self._matched:
+            if key is not None and key in self.entries and key not in self._matched:
                 self._bind(call, key)
                 return
 
@@ -280,7 +284,7 @@ class Matcher:
             # `assigned_calls` maps an entry's row number to the name of the call that is to receive its outcome.
             calls = [call for call in new_calls if call.name == history.assigned_calls.get(entry.number)]
             # A submission's compensations are stored before the submission itself, so the task pauses at one of them.
-            assigned = self._entries.get(entry.step.part_of, entry)
+            assigned = self.entries.get(entry.step.part_of, entry)
             # Older workers apply every assignment. Once the task has continued, its later rows depend on that.
             if calls and entry.number in history.unconfirmed_assignments:
                 calls = [call for call in calls if (call.can_use or partial(_can_continue, call))(assigned)]
@@ -300,6 +304,11 @@ class Matcher:
     def has_unused_entries(self) -> bool:
         """Whether a new call could resemble an entry that the replay need not match."""
         return bool(self.unused_reusable or self.abandoned)
+
+    def has_reached(self, order: float) -> bool:
+        """Return whether the replay has made every call that was recorded before this position."""
+        oldest = next(iter(self.unmatched.values()), None)
+        return (oldest is None or oldest.start_order > order) and self.first_uncalled_order > order
 
     def is_optional(self, entry: Entry) -> bool:
         """Return whether a replay may use the entry at any point, or not at all.
@@ -377,7 +386,7 @@ class Matcher:
         """
         # Map each operation's key to the key of the step before it. `retried` adds the operations that failed.
         preceding_keys = self._attempt_history.retried | {
-            key: entry.first_record.after for key, entry in self._entries.items()
+            key: entry.first_record.after for key, entry in self.entries.items()
         }
         successor_counts = Counter(preceding_keys.values())
         reusable = self._attempt_history.reusable.values()

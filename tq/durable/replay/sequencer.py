@@ -28,12 +28,13 @@ import math
 import sys
 import threading
 from collections import deque
+from collections.abc import Callable
 from contextvars import ContextVar
 from itertools import count
 from typing import Any, Final, Protocol
 
 from tq.attempt.state import AttemptState
-from tq.durable.history.entries import Entry
+from tq.durable.history.entries import Entry, History
 from tq.durable.history.writer import StepWriter
 from tq.durable.replay.call_sites import current_site
 from tq.durable.replay.cancellations import Expiry, expire_timeout
@@ -87,6 +88,8 @@ class SequencedRun(Protocol):
     waits: WaitTracker
     stall_timeout_ms: int
     is_dry_run: bool
+    is_rehearsal: bool
+    history: History
     was_paused: bool
     can_hand_over: bool
 
@@ -94,6 +97,8 @@ class SequencedRun(Protocol):
     def now_ms(self) -> int: ...
     @property
     def requires_full_replay(self) -> bool: ...
+    @property
+    def is_async(self) -> bool: ...
     @property
     def pause_by_ms(self) -> int | None: ...
     def diverge(self, cause: Cause, entry: Entry, detail: str = "") -> None: ...
@@ -125,6 +130,7 @@ class Sequencer:
         # The first held calls that were cancelled, as by a short timeout, while the replay was stalled.
         self._cancelled_held_calls: list[Call] = []
         self._idle_waiters: list[Waiter] = []  # Calls that only wait until nothing else can run.
+        self.parked: list[Waiter] = []  # Calls that wait for their cancellation, because the task is unwinding.
         self._tie_breakers = count()  # Breaks ties in the heaps.
         self._waiting_coroutine_count = 0  # The number of waiters that the event loop wakes. The other waiters poll.
         self._is_resume_scheduled = False  # Whether the loop will call `_on_blocked` when no coroutine can run.
@@ -209,6 +215,24 @@ class Sequencer:
             self._idle_waiters.append(waiter)
             return waiter
 
+    def park(self, call: Call) -> Waiter | None:
+        """Make a call wait until it is cancelled, or ``unpark`` resumes it."""
+        with self._lock:
+            if self.is_stopped:
+                return None
+            self.parked.append(waiter := self._create_waiter(call, self._own_loop()))
+            return waiter
+
+    def unpark(self, waiter: Waiter) -> None:
+        with self._lock:
+            self._resume(waiter)
+
+    def when_blocked(self, callback: Callable[[], object]) -> None:
+        """Call ``callback`` once none of the function's coroutines is ready to run. Call this on their loop."""
+        with self._lock:
+            if not self.is_stopped and (loop := self._own_loop()) is not None:
+                loop.when_blocked(callback)
+
     def withdraw(self, waiter: Waiter) -> None:
         """Remove a waiting call that was cancelled, and let the next waiting call continue."""
         with self._lock:
@@ -262,6 +286,14 @@ class Sequencer:
     def has_undelivered_outcomes(self) -> bool:
         """Whether a call is waiting for an outcome that an earlier run stored. Reading this needs no lock."""
         return any(waiter.is_waiting for _order, _number, waiter in self._recorded_outcomes.copy())
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether no waiting call can continue until the function makes another call."""
+        if self._find_due_outcome() or self._new_outcomes or self._list_ending_calls():
+            return False
+        may_start = bool(self._held_new_calls) and not self._step_log.is_rehearsal
+        return bool(self.matcher.unmatched) or not (may_start or _first_waiting(self._reused_outcomes))
 
     @property
     def must_hold_new_calls(self) -> bool:
@@ -325,6 +357,7 @@ class Sequencer:
                 *self._new_outcomes,
                 *self._held_new_calls.values(),
                 *self._idle_waiters,
+                *self.parked,
             ):
                 # `waiter.task` is None for a caller that polls, such as a thread. Any thread can wake such a caller.
                 if waiter.is_waiting and (is_on_loop or waiter.task is None):
@@ -462,22 +495,21 @@ class Sequencer:
         if self.is_verifying_code and not matcher.unmatched:  # The code has made all the calls of the failed attempt.
             self._end_verification()
             return False
-        # A stored outcome is due once the function has made every call whose outcome came earlier.
-        waiter = _first_waiting(self._recorded_outcomes)
-        # `[0][0]` is the position of this waiter's outcome in the stored order.
-        if waiter is not None and (
-            not requires_full_replay or self._recorded_outcomes[0][0] < matcher.first_uncalled_order
-        ):
+        if (waiter := self._find_due_outcome()) is not None:
             return self._deliver_recorded(waiter)
         while self._new_outcomes:
             new = self._new_outcomes.popleft()
             if new.is_waiting:
                 self._resume(new)
                 return True
+        if ending := self._list_ending_calls():
+            for waiter in ending:
+                self._resume(waiter)
+            return True
         is_recorded_call_missing = requires_full_replay and bool(matcher.unmatched)
         # A call that an operator has allowed may take any time, so the replay is not stalled while one is running.
         if is_recorded_call_missing and not self.operator_allowed_calls:
-            return self._match_held() or self._handle_stall(waiter, waited_ms)
+            return self._match_held() or self._handle_stall(_first_waiting(self._recorded_outcomes), waited_ms)
         if not is_recorded_call_missing:
             if (waiter := _first_waiting(self._reused_outcomes)) is not None:
                 return self._deliver_recorded(waiter)
@@ -488,6 +520,21 @@ class Sequencer:
         for waiter in idle:
             self._resume(waiter)
         return bool(idle)
+
+    def _find_due_outcome(self) -> Waiter | None:
+        """Return the first call with a stored outcome, if every call whose outcome came earlier has been made."""
+        waiter = _first_waiting(self._recorded_outcomes)
+        if waiter is None or not self._step_log.requires_full_replay:
+            return waiter
+        order, _tie_breaker, _waiter = self._recorded_outcomes[0]
+        return waiter if order < self.matcher.first_uncalled_order else None
+
+    def _list_ending_calls(self) -> list[Waiter]:
+        """Return the held calls that an earlier run has cancelled, once the replay has reached that point."""
+        order = self._step_log.history.cancelled_order
+        if order is None or not self.matcher.has_reached(order):
+            return []
+        return [waiter for call, waiter in self._held_new_calls.items() if call.awaits_ending]
 
     def _deliver_recorded(self, waiter: Waiter) -> bool:
         """Let a call receive the outcome that an earlier run stored, and return whether anything changed.
@@ -702,7 +749,10 @@ class Sequencer:
                 if entry is not None:
                     self._step_log.diverge(Cause.RESEMBLES, entry, self.matcher.rejection)
                     return False
-        if self._step_log.is_dry_run:
+        if self._step_log.is_rehearsal:
+            if self._step_log.is_async:
+                return False  # The rehearsal ends once all of its coroutines are blocked (`supervisor.py`).
+        elif self._step_log.is_dry_run:
             self.stop()
             return False
         for waiter in list(self._held_new_calls.values()):

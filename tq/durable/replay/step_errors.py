@@ -83,10 +83,11 @@ class StepErrors:
         is_step: bool = False,
         record: bytes = b"",
         extras: dict[str, Any] | None = None,
+        is_replaceable: bool = True,
     ) -> None:
         """List an error that the caller is about to raise as unhandled. The arguments are those of ``PendingError``."""
         # The frames and the event loop's tasks later show which code has caught the error.
-        clues = reachable_frames(error), self.snapshot_tasks(), waiting_asyncio_tasks()
+        clues = reachable_frames(error), self.snapshot_tasks(), waiting_asyncio_tasks(), is_replaceable
         self.pending.append(
             PendingError(key, name, is_step, record, extras or {}, error, branch, is_cancellation(error), *clues)
         )

@@ -34,6 +34,7 @@ from tq.durable.replay.warnings import warn_cannot_suspend, warn_interrupted_bra
 from tq.model import cleanup_rows
 from tq.model.child_ids import ChildOrigins
 from tq.model.reports import WaitBody
+from tq.model.step_record import peek_key
 from tq.util.error_chain import find_cause_ids
 from tq.util.event_loop import current_loop_task
 from tq.verdicts import parts_of
@@ -70,13 +71,13 @@ class WaitFailure(NamedTuple):
     """An error that a wait raised because the awaited task did not complete.
 
     Attributes:
-        record: The step record that reports the failure to the next run.
+        record: The step record that reports the failure to the next run, or None if the history has the error.
         is_final: Whether the failure was deliberate, as with ``Fatal``. Otherwise the awaited task may still be
             retried, for example after it ran out of attempts.
     """
 
     error: BaseException
-    record: bytes
+    record: bytes | None
     is_final: bool
 
 
@@ -124,6 +125,7 @@ class WaitTracker:
         self.merged_submits: dict[object, Any] = {}
         self.child_origins = ChildOrigins()
         self.failures: list[WaitFailure] = []  # The errors that waits have raised.
+        self.earlier_failures: dict[bytes, WaitFailure] = {}  # Those of the run's earlier calls, by the wait's key.
         # An awaited task can fail without the task function receiving the error, because the wait was interrupted. For
         # each such wait, and for each active one, this holds a function that returns the step record of the failure, or
         # None if the awaited task is not known to have failed.
@@ -292,6 +294,11 @@ class WaitTracker:
         # For a `def` task, the caller must be its main thread, and its other threads must be waiting or finished.
         return is_handler_thread() and not self.has_busy_thread(waiting)
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a wait or a submission is in progress."""
+        return bool(self._active or self._working)
+
     def has_busy_thread(self, waiting: set[object]) -> bool:
         """Return whether a thread that has called a step or wait is still alive, and is not in ``waiting``."""
         return any(thread.is_alive() for thread in self._threads - waiting)
@@ -373,6 +380,16 @@ class WaitTracker:
             for get_failure_record in list(self.undelivered.values())
             if (record := get_failure_record()) is not None
         ]
+
+    def inherit_failures(self, earlier: WaitTracker) -> None:
+        """Take over what an earlier call of the function in this run has learned about the awaited tasks."""
+        failures = {peek_key(each.record): each for each in earlier.failures if each.record is not None}
+        self.earlier_failures = earlier.earlier_failures | failures
+        self.undelivered = dict(earlier.undelivered)
+
+    def note_replayed_error(self, key: bytes, error: BaseException) -> None:
+        if (failure := self.earlier_failures.get(key)) is not None:
+            self.failures.append(failure._replace(error=error))
 
     def is_from_waits(self, error: BaseException) -> bool:
         """Return whether the error consists only of failures of awaited tasks, which a retry would raise again."""

@@ -7,14 +7,28 @@ from typing import TYPE_CHECKING, Final
 from tq.attempt.logger import get_log, warn
 from tq.attempt.state import AttemptState
 from tq.durable.replay.step_errors import WAIT_IN_STEP_ADVICE
+from tq.errors import RemoteError
 from tq.model.views import AttemptError
 from tq.util.warn_once import OnceLogger
 from tq.verdicts import Fatal, RetryAfter, Snooze, deciding
 
 if TYPE_CHECKING:
+    from tq.durable.errors.restore import MissingClass
     from tq.durable.history.rules import HistorySize
 
 _FINAL_AFTER_READING: Final = OnceLogger()
+_MISSING_CLASSES: Final = OnceLogger()
+
+
+def warn_missing_class(path: str, missing: MissingClass) -> None:
+    _MISSING_CLASSES.warn(
+        path,
+        "Step %s raised %s, a class that is created at run time or whose module is not imported. An `except` clause "
+        "for that class cannot match the stored error. Catch %s instead, or handle the error inside the step.",
+        missing.step,
+        path.replace(":", "."),
+        (*missing.bases, RemoteError)[0].__name__,
+    )
 
 
 def warn_snooze_after_final_error(context: AttemptState, name: str) -> None:
@@ -43,6 +57,19 @@ def warn_interrupted_branch(context: AttemptState, function: str) -> None:
     """Warn that suspending the task interrupts a coroutine or thread (a branch) that is still busy in ``function``."""
     hint = "the branch restarts only when the task resumes. Move its work into a step, and sleep with `tq.sleep`."
     warn(context, "suspension interrupted a branch that was not in a durable wait", function=function, hint=hint)
+
+
+def warn_vanished_error(context: AttemptState, name: str) -> None:
+    hint = (
+        "the function was replayed before this step, and did not raise that error again. If the step is in `except`, "
+        "it does not run. Move the code that raised the error, and any code that changes its cause, into a step."
+    )
+    warn(context, "error outside steps did not recur in a replay", step=name, hint=hint)
+
+
+def warn_interrupted_step(context: AttemptState, name: str) -> None:
+    hint = "it may have had an effect, and does not run again. If that effect must be reversed, use `@step(undo=...)`."
+    warn(context, "step was unfinished when its task ended", step=name, hint=hint)
 
 
 def warn_cut_off(context: AttemptState, name: str) -> None:

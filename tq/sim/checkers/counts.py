@@ -8,22 +8,23 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
+from math import inf
 
 from tq import limits
 from tq.limits import FENCE_ORDINALS
 from tq.model.task_spec import ON_SUCCESS
 from tq.sim.checkers.history_records import ACCEPTED, NO_PROGRESS, Change, Grant, History, Report, Submit
-from tq.sim.checkers.tasks import TaskHistory, Violation
+from tq.sim.checkers.tasks import FINISHED, TaskHistory, Violation
 
-COUNTED_OUTCOMES = ("completed", "failed", "timed_out", "deadline")
+COUNTED_OUTCOMES = ("completed", "failed", "timed_out", "deadline", "cleanup_failed")
 HISTORY_OUTCOMES: dict[str, tuple[str | None, ...]] = {
     "complete": ("completed",),
-    "fail": ("failed", "cancelled"),  # "cancelled" if a cancellation was pending
+    "fail": ("failed", "cancelled", "cleanup_failed"),  # "cancelled" if a cancellation was pending
     "release": ("released", "cancelled"),
     "unstarted": ("released", "cancelled"),
-    "snooze": ("snoozed", "cancelled", "failed"),
-    "cancelled": ("cancelled",),
-    "wait": (None, "cancelled", "failed"),
+    "snooze": ("snoozed", "cancelled", "failed", "cleanup_failed"),
+    "cancelled": ("cancelled", "cleaned_up"),
+    "wait": (None, "cancelled", "failed", "cleanup_failed"),
 }
 """For each reported outcome, the outcomes that the task's attempt history may show. None means no row."""
 NS_PER_MS = 1_000_000
@@ -69,19 +70,33 @@ def _check_attempt_counts(id: str, task: TaskHistory) -> Iterator[Violation]:
     unconfirmed_fences = {step.fence for step in progress_steps if step.answer is None}
     if unconfirmed_fences.difference(reset_fences):
         return  # A step that got no response may or may not have reset the counters.
+    outcomes = {**no_progress, **outcome_by_fence}
+    # No worker is told that its grant is the first of an unwinding, so the counts must fit one of the possibilities.
+    unwinding_fences = [inf, *(sorted(task.fences(), reverse=True) if final.has_unwound else ())]
+    attempts = (list(_check_counters(id, task, outcomes, reset_fences, fence)) for fence in unwinding_fences)
+    if (violations := next(attempts)) and all(attempts):
+        yield from violations
+
+
+def _check_counters(
+    id: str, task: TaskHistory, outcomes: dict[int, str], reset_fences: list[int], unwinding_fence: float
+) -> Iterator[Violation]:
+    """Check the counters of a task that has counted separately from ``unwinding_fence`` on, until it had unwound."""
+    final = task.final
+    assert final is not None
     # A pause also resets the crash count. Repeated pauses have no rows, so the count then has only an upper bound.
     has_paused = "paused" in final.outcomes
+
+    def list_counted(until: float, *, is_unwinding: bool) -> list[str]:
+        resets = [*[fence for fence in reset_fences if fence < until], unwinding_fence if is_unwinding else 0]
+        return [outcome for fence, outcome in outcomes.items() if max(resets) <= fence < until]
+
     for grant in task.grants:
-        last_reset_fence = max([fence for fence in reset_fences if fence < grant.fence], default=0)
-        earlier = [
-            outcome
-            for fence, outcome in {**no_progress, **outcome_by_fence}.items()
-            if last_reset_fence <= fence < grant.fence
-        ]
+        earlier = list_counted(grant.fence, is_unwinding=grant.fence >= unwinding_fence)
         yield from _check_grant_counts(id, grant, earlier, has_paused=has_paused)
-    crashes = sum(
-        outcome == "crashed" for fence, outcome in outcome_by_fence.items() if fence >= max(reset_fences, default=0)
-    )
+    if final.has_unwound and final.state not in FINISHED:
+        return
+    crashes = list_counted(unwinding_fence, is_unwinding=False).count("crashed")
     if final.crashes > crashes or (final.crashes < crashes and not has_paused):
         yield Violation("count", id, f"the final crash count is {final.crashes}, but the attempt history has {crashes}")
 
@@ -258,5 +273,7 @@ def _is_unfinished_at(task: TaskHistory, index: int | None) -> bool:
     # A manual retry of the task, or of one of its dependencies (``submit.after``), can revive a finished task. A later
     # lease would then prove nothing.
     if index is None or task.may_have_had("retry") or any(submit.after for submit in task.submits):
+        return False
+    if task.final is not None and task.final.has_unwound:  # Its later leases were only for its cleanup.
         return False
     return any(fence // FENCE_ORDINALS > index for fence in task.fences())

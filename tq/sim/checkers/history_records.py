@@ -275,6 +275,7 @@ class FinalState:
     fences: tuple[int, ...]
     outcomes: tuple[str, ...] = ()
     dropped: int = 0
+    has_unwound: bool = False  # Whether it may have run again for its `finally` and `with` blocks.
 
 
 @attrs.frozen

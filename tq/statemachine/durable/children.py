@@ -18,12 +18,13 @@ from tq.statemachine.access.scoped_submit import submit_scoped
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import SignalFromTask, SubmitChildren
 from tq.statemachine.durable import cleanup_record, references, signals
-from tq.statemachine.tasks.transitions import wake_successors
+from tq.statemachine.tasks.transitions import must_load, wake_successors
 
 
 def submit_children(ctx: ApplyContext, command: SubmitChildren) -> object:
     # A request that was delayed until after the cleanup began would create a child that nothing cancels.
-    if cleanup_record.read(ctx.txn, command.parent) is not None:
+    cleanup = cleanup_record.read(ctx.txn, command.parent)
+    if cleanup is not None and not must_load(ctx, command.parent).is_unwinding:
         return StaleFence(f"cannot submit a child of task {command.parent.hex()}, because its cleanup has started")
     response: Any = submit_scoped(ctx, command)
     if not isinstance(response, TqError):

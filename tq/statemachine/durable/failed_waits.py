@@ -1,7 +1,8 @@
 """Reads which awaited tasks have failed a durable task, from the end of its step log.
 
 Such an attempt ends with a TASKS record for each failed wait, and then a RETRY record with the keys of all operations
-that the next attempt repeats. The state machine calls this code, so it does not use ``step_record.decode``.
+that the next attempt repeats. Only a SETTLED_ROW may follow. The state machine calls this code, so it does not use
+``step_record.decode``.
 """
 
 from __future__ import annotations
@@ -11,9 +12,10 @@ from typing import Any, Final
 from tq import limits
 from tq.model import cbor
 from tq.model.enums import State
-from tq.model.step_record import KIND_OFFSET, Kind
+from tq.model.step_record import KIND_OFFSET, SETTLED_ROW, Kind
 from tq.statemachine.apply_context import ReadContext
 from tq.statemachine.durable import step_log
+from tq.statemachine.log_formats import UNWINDING_FORMAT
 from tq.statemachine.tasks.task import Task
 from tq.store import keys
 from tq.store.tables import Table
@@ -28,6 +30,8 @@ def read_sole_causes(ctx: ReadContext, task: Task) -> list[bytes]:
     The list is empty if the retry would repeat anything else, or if the records are too many to read.
     """
     count = step_log.count_records(ctx.txn, task) if task.state is State.DEAD else 0
+    if count and ctx.state_format >= UNWINDING_FORMAT and step_log.read_last_record(ctx.txn, task) == SETTLED_ROW:
+        count -= 1
     match _read_fields(ctx, task, count - 1, Kind.RETRY) if count else None:
         case [_kind, _key, _name, _ms, list(retried), *_] if all(type(key) is bytes for key in retried):
             remaining, ids = set(retried), []

@@ -1,4 +1,4 @@
-"""Gives a full step log more room after a manual retry.
+"""Gives a full step log more room after a manual retry, and for an unwinding.
 
 The fix for a full history is code that continues as new. The interrupted iteration must finish before it reaches that
 call, and needs more records to do so. Each retry adds a reserve, so that one retry without the fix does no harm.
@@ -20,15 +20,15 @@ UNSTORED_HISTORY_ERROR: Final = "tq.worker.steps.writing.MemoryLost"
 
 def has_room(ctx: ApplyContext, task: Task, record_count: int, size_bytes: int, undo_count: int) -> bool:
     """Return whether the task's step log may grow to this size."""
-    if (
-        record_count <= limits.STEP_LOG_ROWS_MAX
-        and size_bytes <= limits.STEP_LOG_BYTES_MAX
-        and undo_count <= limits.UNDOS_MAX
-    ):
+    if fits(0, record_count, size_bytes, undo_count):
         return True
     if ctx.state_format < replay_only.HISTORY_RESERVE_FORMAT:
         return False
-    reserves = _count_reserves(ctx, task)
+    reserves = limits.RESERVES_MAX if task.is_unwinding else _count_reserves(ctx, task)
+    return fits(reserves, record_count, size_bytes, undo_count)
+
+
+def fits(reserves: int, record_count: int, size_bytes: int, undo_count: int = 0) -> bool:
     return (
         record_count <= limits.STEP_LOG_ROWS_MAX + reserves * limits.RESERVE_ROWS
         and size_bytes <= limits.STEP_LOG_BYTES_MAX + reserves * limits.RESERVE_BYTES

@@ -30,7 +30,7 @@ from tq.model.task_spec import ON_DONE, Spec
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts.default_policy import encode_in_format
 from tq.statemachine.commands import Op, RunAgain
-from tq.statemachine.durable import step_copy, step_log, undo
+from tq.statemachine.durable import cleanup_record, step_copy, step_log, undo
 from tq.statemachine.tasks import retry_purge, stopping_holders
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.retention import original_content_hash
@@ -89,6 +89,10 @@ def _validate(ctx: ApplyContext, task: Task, spec: Spec, record_numbers: list[in
         return InvalidRequest.of(
             "rows", record_numbers[-1], f"must be positions in the step history of {name}, in ascending order"
         )
+    cleanup = cleanup_record.read(ctx.txn, task.id)
+    ending_number = 0 if cleanup is None or cleanup.unwinding is None else cleanup.unwinding.ending_number
+    if record_numbers and 0 < ending_number <= record_numbers[-1]:
+        return InvalidRequest.of("rows", record_numbers[-1], f"must precede the cleanup of {name}")
     return undo.validate_reuse(ctx.txn, task, record_numbers)
 
 

@@ -13,6 +13,7 @@ fields over time. Applying the log reads just these parts, each with its own par
 - The write of a stored value (``tq/model/value_record.py``).
 - The items that a run passes to the next run (``tq/model/handover_record.py``).
 - The records of a task that has ``wait_for_cleanup`` (``tq/model/cleanup_rows.py``).
+- The constant rows that decide whether a task unwinds (``unwinding.py``).
 - The IDs of the tasks, groups and promises that a record refers to (``record_ids.py``).
 
 A record can carry an *undo*, which is the spec of the task that compensates the step (``undo.py``).
@@ -94,6 +95,7 @@ class Header(NamedTuple):
             to the regular workers.
         route: The fallback workers for which a handed-over task is meant, or 0 for all.
         may_return: Whether the current code has yet to try this history, although the task is handed over.
+        is_settled: Whether a replay of these records leaves no block open (``unwinding.py``).
     """
 
     record_count: int = 0
@@ -109,6 +111,7 @@ class Header(NamedTuple):
     handovers: int = 0
     route: int = 0
     may_return: bool = False
+    is_settled: bool = False
 
     @property
     def lane_bits(self) -> int:
@@ -138,6 +141,8 @@ _HEADER: Final = struct.Struct(">IQHQI?16s")
 # ``may_return`` and ``handovers``.
 _HELD: Final = struct.Struct(">BQ")  # Replaces that byte if compensation has been held.
 _STARTS: Final = struct.Struct(">II")  # Follows ``_HELD``.
+_SETTLED: Final = b"\1"  # Comes last, after the byte of marks at least.
+_SETTLED_LENGTHS: Final = (2, _HELD.size + 1, _HELD.size + _STARTS.size + 1)
 _PAGE_ROWS: Final = 4  # Small, because each row can be large.
 # What copying or deleting one record costs against an entry's read budget.
 RECORD_COST_BYTES: Final = 4 * limits.KIB
@@ -150,6 +155,7 @@ _EMPTY_HEADER: Final = Header()
 _NOT_UNDONE: Final = _EMPTY_HEADER[3:7]  # From ``undo_ms`` to ``successor``.
 _NOT_HANDED_OVER: Final = _EMPTY_HEADER[10:]
 TIME_BYTES: Final = 8  # The log time that precedes each record.
+_LEADING_ROWS: Final = 3
 _PLACEHOLDER_ID: Final = bytes(limits.ID_BYTES)  # Stands in for the previous undo during validation.
 
 
@@ -277,15 +283,44 @@ def append_resolution(ctx: ApplyContext, task: t.Task, record: bytes) -> bool:
 
     The task must not be running. Return False if the step log is full.
     """
+    return _append_own(ctx, task, record, reserves=0)
+
+
+def append_ending(ctx: ApplyContext, task: t.Task) -> bool:
+    """Append the row that makes a task unwind. Return False if not even the reserves have room for it."""
+    return _append_own(ctx, task, step_record.ENDING_ROW, limits.RESERVES_MAX)
+
+
+def _append_own(ctx: ApplyContext, task: t.Task, record: bytes, reserves: int) -> bool:
     header = read_header(ctx.txn, task)
     grown = _add_record(ctx, task.id, header, record, None)
-    record_count, size_bytes = grown.counted_size
-    if record_count > limits.STEP_LOG_ROWS_MAX or size_bytes > limits.STEP_LOG_BYTES_MAX:
+    if not history_reserve.fits(reserves, *grown.counted_size):
         return False
     ctx.txn.put(Table.HISTORY, keys.step_log_row(task.id, header.record_count), keys.pack_u64(ctx.time_ms) + record)
     header = header._replace(record_count=grown.record_count, size_bytes=grown.size_bytes, starts=grown.starts)
-    write_header(ctx.txn, task.id, header)
+    write_header(ctx.txn, task.id, header._replace(is_settled=False))
     return True
+
+
+def delete_ending(txn: Txn, task: t.Task) -> None:
+    """Take back ``append_ending``. No record may follow its row."""
+    header = read_header(txn, task)
+    record_count, size_bytes = header.record_count - 1, header.size_bytes - len(step_record.ENDING_ROW)
+    txn.delete(Table.HISTORY, keys.step_log_row(task.id, record_count))
+    write_header(txn, task.id, header._replace(record_count=record_count, size_bytes=size_bytes))
+
+
+def set_settled(txn: Txn, task: t.Task, *, is_settled: bool) -> None:
+    """Store whether a suspension has left no block open. The next record resets this."""
+    header = read_header(txn, task)
+    if header.is_durable and header.is_settled != is_settled:
+        write_header(txn, task.id, header._replace(is_settled=is_settled))
+
+
+def has_prelude(txn: ReadTxn, id: bytes) -> bool:
+    """Return whether a task that is not durable has begun the step log. Histories of 0.14.0 have that row earlier."""
+    rows, _cursor, _size = read_page(txn, id, b"", 0, rows_min=_LEADING_ROWS)
+    return any(row == step_record.PRELUDE_ROW for _time_ms, row in rows)
 
 
 def build_undo(
@@ -345,26 +380,27 @@ def read_header_of(txn: ReadTxn, id: bytes) -> Header:
     if raw is None:
         return _EMPTY_HEADER
     later = raw[_HEADER.size :]
+    if is_settled := len(later) in _SETTLED_LENGTHS:
+        later = later[:-1]
     held_until_ms = int.from_bytes(later[1 : _HELD.size], "big")
     starts = StartRecords(*_STARTS.unpack_from(later, _HELD.size)) if len(later) > _HELD.size else None
     marks = later[0] if later else 0
-    return Header._make(
-        (*_HEADER.unpack_from(raw), marks & 1 == 1, held_until_ms, starts, marks >> 4, marks >> 1 & 3, marks & 8 == 8)
-    )
+    handover = marks >> 4, marks >> 1 & 3, marks & 8 == 8
+    return Header._make((*_HEADER.unpack_from(raw), marks & 1 == 1, held_until_ms, starts, *handover, is_settled))
 
 
 def write_header(txn: Txn, id: bytes, header: Header) -> None:
     """Store the summary of the step log of task ``id``.
 
-    The last six fields were added later. They are stored only if they are set, so that all other summaries keep the
+    The last seven fields were added later. They are stored only if they are set, so that all other summaries keep the
     bytes that older versions wrote.
     """
-    *fields, _is_durable, held_until_ms, _starts, _handovers, _route, _may_return = header
+    *fields, _is_durable, held_until_ms, _starts, _handovers, _route, _may_return, is_settled = header
     marks = header.handovers << 4 | header.may_return << 3 | header.route << 1 | header.is_durable
     later = _HELD.pack(marks, held_until_ms) if held_until_ms else marks.to_bytes() if marks else b""
     if header.starts is not None:
         later = _HELD.pack(marks, held_until_ms) + _STARTS.pack(*header.starts)
-    txn.put(Table.HISTORY, keys.step_log_head(id), _HEADER.pack(*fields) + later)
+    txn.put(Table.HISTORY, keys.step_log_head(id), _HEADER.pack(*fields) + later + _SETTLED * is_settled)
 
 
 def set_handovers(txn: Txn, task: t.Task, handovers: int, route: int = 0, *, may_return: bool = False) -> None:

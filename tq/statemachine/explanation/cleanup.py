@@ -9,17 +9,19 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final, NamedTuple
+from uuid import UUID
 
 from tq import limits
 from tq.model import cbor
 from tq.model.enums import FINAL_STATES, Reason, State
-from tq.model.explain_facts import Clause, CleanupStatus, clause
+from tq.model.explain_facts import Clause, CleanupStatus, clause, format_error
 from tq.model.task_spec import parse
 from tq.statemachine import stored_text
-from tq.statemachine.blockers import kinds
-from tq.statemachine.blockers.find import find_blockers
+from tq.statemachine.attempts import history
+from tq.statemachine.blockers.cleanups import find_obstacle
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.durable import cleanup_record, compensated_children, references, step_log
+from tq.statemachine.durable.cleanup_record import Progress, Unwinding
 from tq.statemachine.explanation.inquiry import LISTED_MAX, Inquiry
 from tq.statemachine.queues import queue_settings
 from tq.statemachine.queues.interning import find_number
@@ -45,6 +47,7 @@ class _Finding(NamedTuple):
     status: CleanupStatus
     id: bytes | None = None  # The task that accounts for the status.
     detail: Clause | None = None
+    is_unwinding: bool = False  # Whether the status is that of the task's own ``finally`` and ``with`` blocks.
 
 
 def check_cleanup(inquiry: Inquiry, task: Task) -> list[Clause]:
@@ -59,13 +62,17 @@ def check_cleanup(inquiry: Inquiry, task: Task) -> list[Clause]:
         facts["cleanup_started_ms"] = cleanup.started_ms
         findings.append(_Finding("complete"))
     if findings:
-        status, id, detail = min(findings, key=lambda finding: _PRECEDENCE.index(finding.status))
+        status, id, detail, is_unwinding = min(findings, key=lambda finding: _PRECEDENCE.index(finding.status))
         facts["cleanup"] = status
-        if id is not None and id != task.id and search.may_see(id):
+        if id is not None and is_unwinding and search.may_see(id):
+            facts["unwinding_task"] = str(UUID(bytes=id))
+        elif id is not None and id != task.id and search.may_see(id):
             facts["cleanup_task"] = id
         else:
             detail = None
         clauses.append(clause("cleanup", status=status, has_failed=status == "failed", id=id, detail=detail))
+    if cleanup is not None and cleanup.unwinding is not None:
+        clauses += _check_unwinding(inquiry, task, cleanup.unwinding)
     children = [child for child in descendants if child.state not in FINAL_STATES and child.reason != Reason.UNANSWERED]
     if children and task.state in FINAL_STATES:
         facts["unfinished_children"] = [
@@ -76,6 +83,18 @@ def check_cleanup(inquiry: Inquiry, task: Task) -> list[Clause]:
     if search.is_partial:
         clauses.append(clause("cleanup.partly_checked", count=VISITS_MAX))
     return clauses
+
+
+def _check_unwinding(inquiry: Inquiry, task: Task, unwinding: Unwinding) -> Iterator[Clause]:
+    if unwinding.progress == Progress.SKIPPED:
+        yield clause("unwinding.skipped")
+    elif task.state in FINAL_STATES and unwinding.ending_number:
+        yield clause("unwinding.ran")
+    if task.state in FINAL_STATES and unwinding.ending_number:
+        inquiry.facts["has_unwound"] = True
+    attempts = [row for row in inquiry.facts["history"] if row["outcome"] != history.STALE]
+    if unwinding.progress != Progress.DONE and attempts and attempts[-1]["outcome"] == history.CLEANUP_FAILED:
+        yield clause("unwinding.error", error=format_error(attempts[-1]["error"] or []))
 
 
 def is_cleanup_complete(txn: ReadTxn, task: Task) -> bool:
@@ -94,7 +113,7 @@ def check_support(txn: ReadTxn, task: Task) -> Clause | None:
 
 
 def _has_failed(task: Task) -> bool:
-    return task.reason == Reason.CLEANUP or (task.state in FINAL_STATES and task.state is not State.COMPLETED)
+    return task.is_cleaning_up or (task.state in FINAL_STATES and task.state is not State.COMPLETED)
 
 
 class _Search:
@@ -131,8 +150,11 @@ class _Search:
     def inspect(self, task: Task) -> Iterator[_Finding]:
         """Yield the findings about one unsuccessful task and its own compensations."""
         header = step_log.read_header(self._txn, task)
-        if task.reason == Reason.CLEANUP:
+        if task.is_cleaning_up:
             yield self._follow(task.id)
+        cleanup = cleanup_record.read(self._txn, task.id) if header.is_durable else None
+        if cleanup is not None and cleanup.unwinding is not None and cleanup.unwinding.progress == Progress.FAILED:
+            yield _Finding("failed", task.id, clause("cleanup.not_unwound"), is_unwinding=True)
         if header.undo_ms:
             yield _Finding("stuck" if header.is_undone else "scheduled", task.id, clause("cleanup.not_compensated"))
         if not header.is_undone or header.has_successor:
@@ -157,8 +179,8 @@ class _Search:
             task = self._read(id)
             if task is None:
                 awaited = list(self._iter_parts(id, None))
-            elif obstacle := self._find_obstacle(task):
-                return _Finding("stuck", id, obstacle)
+            elif obstacle := find_obstacle(self._txn, task, self._now_ms, self._workers):
+                return _Finding("stuck", id, clause(f"cleanup.{obstacle}"), task.is_unwinding)
             else:
                 edges = dependency_edges.unresolved_edges(self._txn, task) if task.state is State.WAITING else []
                 awaited = [parent for parent, _condition in edges]
@@ -166,21 +188,6 @@ class _Search:
                 break
             id = next_id
         return _Finding("running", id)
-
-    def _find_obstacle(self, task: Task) -> Clause | None:
-        if task.reason == Reason.DIVERGED:
-            return clause("cleanup.paused")
-        if task.state is State.SCHEDULED and task.attempt:
-            return clause("cleanup.in_backoff")
-        if task.state is State.PENDING:
-            for blocker in find_blockers(self._txn, task, self._now_ms, self._workers):
-                if isinstance(blocker, kinds.QueuePaused):
-                    return clause("cleanup.queue_paused")
-                if isinstance(blocker, kinds.WorkerBlocker):
-                    return clause("cleanup.no_worker")
-                if isinstance(blocker, kinds.LimitWait) and blocker.is_paused:
-                    return clause("cleanup.limit_paused")
-        return None
 
     def _iter_parts(self, id: bytes, task: Task | None) -> Iterator[bytes]:
         """Yield the items that a task refers to, or the members of a group."""

@@ -8,7 +8,6 @@ from uuid import UUID
 import attrs
 
 from tq.auth.permissions import QueueScope
-from tq.model.enums import Reason
 from tq.model.explain_facts import Clause, WireFacts, clause
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ReadContext
@@ -114,7 +113,7 @@ def check_predecessor(inquiry: Inquiry, id: bytes) -> Clause:
     if inquiry.may_see(id):
         inquiry.facts["predecessor"] = id
     name, predecessor = clause("name.task", id=inquiry.visible_id(id)), read_task(inquiry.txn, id)
-    if predecessor is not None and predecessor.reason == Reason.CLEANUP:
+    if predecessor is not None and predecessor.is_cleaning_up:
         return clause("predecessor.cleaning_up", task=name)
     if predecessor is not None and predecessor.is_cancelling:
         return clause("predecessor.stopping", task=name)

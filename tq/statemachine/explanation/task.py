@@ -90,7 +90,7 @@ def _explain_task(inquiry: Inquiry, task: Task) -> _Clauses:
     yield cleanup.check_support(txn, task)
     if state not in FINAL_STATES:
         yield from _check_outlook(inquiry, task)
-    elif state is not State.COMPLETED and not facts.get("is_undone"):
+    elif state is not State.COMPLETED and not (facts.get("is_undone") or facts.get("has_unwound")):
         yield from _check_retry_risks(inquiry, task)
     if state in (State.DEAD, State.SCHEDULED):
         yield _check_replayed_error(inquiry, task)
@@ -144,6 +144,9 @@ def _check_state(inquiry: Inquiry, task: Task) -> _Clauses:
         else:
             yield from _check_running(inquiry, task)
         yield failing_step
+        if task.is_unwinding:
+            yield clause("unwinding", state=cleanup_record.read_outcome(inquiry.txn, task)[0].name.lower())
+            yield from cleanup.check_cleanup(inquiry, task)
 
 
 # ---- Unfinished tasks ----
@@ -242,14 +245,16 @@ def _check_scheduled(inquiry: Inquiry, task: Task) -> Clause:
         return clause("scheduled.bad_arguments", due=due)
     outcomes = [row[history.ROW_KIND] for row in history.read_rows(inquiry.txn, task)]
     match next((outcome for outcome in reversed(outcomes) if outcome != history.STALE), None):
-        case history.FAILED | history.TIMED_OUT as outcome:
+        case history.FAILED | history.TIMED_OUT | history.CLEANUP_FAILED as outcome if (
+            task.attempt or not task.is_unwinding
+        ):
             attempt = clause("attempt", number=task.attempt, total=task.attempts_max)
             return clause("scheduled.for_retry", attempt=attempt, is_timeout=outcome == history.TIMED_OUT, due=due)
         case history.SNOOZED:
             return clause("scheduled.snoozed", due=due)
         case history.CRASHED if suspects.is_waiting(inquiry.txn, task):
             return clause("scheduled.after_crash", due=due)
-    return clause("scheduled", due=due)
+    return clause("scheduled.after_lease" if task.is_unwinding else "scheduled", due=due)
 
 
 def _check_running(inquiry: Inquiry, task: Task) -> _Clauses:
@@ -402,7 +407,8 @@ def _check_retry_risks(inquiry: Inquiry, task: Task) -> _Clauses:
 
 
 def _find_last_error(facts: WireFacts) -> Clause | None:
-    error = next((row["error"] for row in reversed(facts["history"]) if row["error"]), None)
+    errors = (row["error"] for row in reversed(facts["history"]) if row["outcome"] != history.CLEANUP_FAILED)
+    error = next(filter(None, errors), None)
     return None if error is None else clause(LAST_ERROR, error=format_error(error))
 
 

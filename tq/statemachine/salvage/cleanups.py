@@ -6,9 +6,10 @@ from itertools import count
 
 from tq.model import cbor
 from tq.model.enums import FINAL_STATES, Reason, State
+from tq.model.step_record import ENDING_ROW
 from tq.statemachine.durable import awaited_children, cleanup_record, step_log
 from tq.statemachine.durable.cleanup import wait_key
-from tq.statemachine.durable.cleanup_record import Cleanup
+from tq.statemachine.durable.cleanup_record import Cleanup, Progress, Unwinding
 from tq.statemachine.salvage.rows import Losses, add_if_missing, read_tasks
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks.task import Task
@@ -23,7 +24,9 @@ from tq.store.txn import Txn
 def rebuild(txn: Txn, headless: set[bytes], losses: Losses) -> None:
     """Make every cleanup continue. One that has lost its place checks its children again, which is idempotent."""
     for id in sorted(headless):
-        txn.delete_many(Table.KEYS, [keys.cleanup(id), keys.compensated_child(id), keys.handled_child(id)])
+        txn.delete_many(
+            Table.KEYS, [keys.cleanup(id), keys.unwinding(id), keys.compensated_child(id), keys.handled_child(id)]
+        )
         awaited_children.delete(txn, id)
     work = dict(scan(txn, Table.KEYS, keys.GROUP_WORK))
     queued = {id for action, id, *_ in map(cbor.loads, work.values()) if action == group.UNDO}
@@ -33,6 +36,8 @@ def rebuild(txn: Txn, headless: set[bytes], losses: Losses) -> None:
     for task in read_tasks(txn):
         if cleanup_record.is_requested(txn, task):
             _index_children(txn, task)
+        if task.is_unwinding:
+            _restore_unwinding(txn, task, losses)
         if task.reason != Reason.CLEANUP:
             continue
         cleanup = cleanup_record.read(txn, task.id) or _replace_record(txn, task, losses)
@@ -51,6 +56,16 @@ def _index_children(txn: Txn, task: Task) -> None:
     for number in range(step_log.count_records(txn, task)):
         if (row := txn.get(Table.HISTORY, keys.step_log_row(task.id, number))) is not None:
             awaited_children.add(txn, task.id, number, row[step_log.TIME_BYTES :])
+
+
+def _restore_unwinding(txn: Txn, task: Task, losses: Losses) -> None:
+    add_if_missing(txn, Table.KEYS, keys.unwinding(task.id))
+    if cleanup_record.read(txn, task.id) is None:
+        numbers = range(step_log.count_records(txn, task))
+        rows = (txn.get(Table.HISTORY, keys.step_log_row(task.id, number)) or b"" for number in numbers)
+        ending_number = next((n for n, row in enumerate(rows) if row[step_log.TIME_BYTES :] == ENDING_ROW), 0)
+        unwinding = Unwinding(int(Progress.RUNNING), ending_number, attempts_max=task.attempts_max)
+        cleanup_record.write(txn, task.id, _replace_record(txn, task, losses)._replace(unwinding=unwinding))
 
 
 def _replace_record(txn: Txn, task: Task, losses: Losses) -> Cleanup:

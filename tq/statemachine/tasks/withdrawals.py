@@ -4,16 +4,16 @@ An item is *withdrawn* if a caller has cancelled it by its ID, by its key or wit
 was cancelled together with its workflow, group or parent. Only a retry that names a withdrawn item, or a filter that
 selects the state ``cancelled``, restarts it.
 
-The record is an empty row under ``keys.withdrawn(id)``, because a task's header has no flag left. It lasts until the
+The record is a row under ``keys.withdrawn(id)``, because a task's header has no flag left. It lasts until the
 item is retried or purged, even if a deadline ends the task before it has stopped.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from tq.errors import InvalidState
-from tq.model.enums import FINAL_STATES, Reason
+from tq.model.enums import FINAL_STATES
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.log_formats import WITHDRAWALS_FORMAT
@@ -26,10 +26,24 @@ if TYPE_CHECKING:
     from tq.statemachine.workflows.group_record import Group
 
 
+_SKIPS_UNWINDING: Final = b"\1"
+
+
 def record(ctx: ApplyContext, item: Task | Group) -> None:
     """Withdraw an item that is about to be cancelled. One that has finished or is cleaning up cannot be cancelled."""
-    if ctx.state_format >= WITHDRAWALS_FORMAT and item.state not in FINAL_STATES and item.reason != Reason.CLEANUP:
+    if ctx.state_format < WITHDRAWALS_FORMAT or item.state in FINAL_STATES:
+        return
+    if not (isinstance(item, Task) and (item.is_cleaning_up or skips_unwinding(ctx.txn, item))):
         ctx.txn.put(Table.KEYS, _key(item), b"")
+
+
+def skip_unwinding(txn: Txn, task: Task) -> None:
+    """Withdraw a task whose cleanup has not started, and note that the cleanup is to leave its blocks open."""
+    txn.put(Table.KEYS, _key(task), _SKIPS_UNWINDING)
+
+
+def skips_unwinding(txn: ReadTxn, task: Task) -> bool:
+    return txn.get(Table.KEYS, _key(task)) == _SKIPS_UNWINDING
 
 
 def is_withdrawn(txn: ReadTxn, item: Task | Group) -> bool:

@@ -21,7 +21,7 @@ import attrs
 from tq import limits
 from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.errors import InvalidRequest
-from tq.model.enums import CRON_HEADER, KEY_HELD, KEY_STATUSES, STATE_GROUPS, State
+from tq.model.enums import CRON_HEADER, FINAL_STATES, KEY_HELD, KEY_STATUSES, STATE_GROUPS, State
 from tq.model.task_spec import Spec, parse
 from tq.statemachine import format_version, replay_only
 from tq.statemachine.attempts import history
@@ -298,7 +298,10 @@ class Matcher:
             return False
         if self._visible_queues is not None and not self.is_visible(raw):
             return False
-        if self._ended is not None and not self._ended[0] <= raw[t.ENDED_OFFSET : t.ENDED_OFFSET + 8] < self._ended[1]:
+        if self._ended is not None and not (
+            self._ended[0] <= raw[t.ENDED_OFFSET : t.ENDED_OFFSET + 8] < self._ended[1]
+            and t.state_of(raw) in FINAL_STATES
+        ):
             return False
         if (
             self._created is not None

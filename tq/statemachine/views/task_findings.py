@@ -1,7 +1,7 @@
 """Finds the unfinished tasks that need an operator, although no counter shows them.
 
-These are tasks that an error has paused, steps that keep failing, tasks that share a unique key, and order keys whose
-first task keeps failing, so that the tasks behind it wait for its retries.
+These are tasks that an error has paused, steps that keep failing, cleanups that cannot run, tasks that share a unique
+key, and order keys whose first task keeps failing, so that the tasks behind it wait for its retries.
 
 Each scan covers a limited number of rows. The generators yield after about a millisecond of work, and the caller may
 apply log entries at each yield.
@@ -20,8 +20,10 @@ from tq.model.divergence import Cause, without_message
 from tq.model.enums import State
 from tq.model.step_record import Kind, StepRecord
 from tq.model.task_spec import parse
-from tq.model.views import ErrorGroupView, FindingsView, RetryingKeysView, SharedKeyView
+from tq.model.views import ErrorGroupView, FindingsView, RetryingKeysView, SharedKeyView, StuckCleanupView
 from tq.statemachine.attempts import history
+from tq.statemachine.blockers.cleanups import find_obstacle
+from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import pause_record, step_log
 from tq.statemachine.queues.interning import find_name
@@ -33,8 +35,9 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-TASKS_MAX: Final = 1_000  # Of each kind: paused, running, and suspended with the earliest timers.
+TASKS_MAX: Final = 1_000  # Of each kind: paused, running, unwinding, and suspended with the earliest timers.
 TASKS_PER_PAGE: Final = 50
+CLEANUPS_PER_PAGE: Final = 5  # Each may count the tasks ahead of it in its queue.
 KEYS_PER_PAGE: Final = 2_000
 SCAN_RECORDS_MAX: Final = 8  # A step that keeps failing has one of its task's latest records.
 SCAN_BYTES_MAX: Final = 64 * limits.KIB
@@ -51,7 +54,7 @@ ORDER_KEYS_MAX: Final = 5_000
 READS_PER_PAGE: Final = 100
 
 
-def scan_findings(txn: ReadTxn, now_ms: int, findings: Findings) -> Iterator[None]:
+def scan_findings(txn: ReadTxn, now_ms: int, findings: Findings, workers: Workers | None = None) -> Iterator[None]:
     """Add the findings of each queue that has any to ``findings``. ``now_ms`` is the log time."""
     pauses, steps = _ErrorGroups(), _ErrorGroups()
     # A paused task also has a timer or a lease, and a task can change its state between two pages.
@@ -63,6 +66,15 @@ def scan_findings(txn: ReadTxn, now_ms: int, findings: Findings) -> Iterator[Non
         findings.setdefault(queue, {})["error_pauses"] = groups
     for queue, groups in steps.largest():
         findings.setdefault(queue, {})["failing_steps"] = groups
+    unwinding = [key[keys.UNWINDING_ID] for key, _ in islice(scan(txn, Table.KEYS, keys.unwinding()), TASKS_MAX)]
+    for count, id in enumerate(unwinding, 1):
+        task = t.read_task(txn, id)
+        if task is not None and task.is_unwinding and (obstacle := find_obstacle(txn, task, now_ms, workers)):
+            _add_stuck_cleanup(
+                txn, task, obstacle, findings.setdefault(task.queue, {}).setdefault("stuck_cleanups", [])
+            )
+        if count % CLEANUPS_PER_PAGE == 0:
+            yield
     for count, pair in enumerate(scan_shared_keys(txn), 1):
         if pair is not None:
             _older, newer = pair
@@ -122,6 +134,16 @@ def _check_task(txn: ReadTxn, id: bytes, pauses: _ErrorGroups, steps: _ErrorGrou
         steps.add(txn, task, name, error, min(step.tries, limits.ATTEMPTS_MAX))
 
 
+def _add_stuck_cleanup(txn: ReadTxn, task: t.Task, obstacle: str, views: list[StuckCleanupView]) -> None:
+    type_ = find_name(txn, keys.KIND_TYPE, task.type)
+    if (
+        view := next((each for each in views if (each["type"], each["obstacle"]) == (type_, obstacle)), None)
+    ) is not None:
+        view["count"] += 1
+    elif len(views) < REPORTED_PER_QUEUE_MAX:
+        views.append(StuckCleanupView(type=type_, obstacle=obstacle, count=1, example=str(UUID(bytes=task.id))))
+
+
 def _add_shared_key(txn: ReadTxn, task: t.Task, views: list[SharedKeyView]) -> None:
     type_ = find_name(txn, keys.KIND_TYPE, task.type)
     if (view := next((each for each in views if each["type"] == type_), None)) is not None:
@@ -145,6 +167,8 @@ def find_failing_step(
             break
         read_bytes += len(value)
         row = value[step_log.TIME_BYTES :]
+        if row == step_record.ENDING_ROW:  # The task has abandoned the steps that were failing before it unwound.
+            break
         key = step_record.peek_key(row)
         if (record := step_record.decode_note(row)) is not None:
             if record.kind is Kind.TRY and key not in later_keys and _has_error(record):

@@ -79,13 +79,13 @@ def task_view(
         "created_ms": task.created_ms,
         "due_ms": (task.due_ms or None) if has_due_time else None,
         "started_ms": task.started_ms or None,
-        "ended_ms": task.ended_ms or None,
+        "ended_ms": None if task.is_unwinding else task.ended_ms or None,
         "expires_ms": task.expiry_timer_ms or None,
         "deadline_ms": task.deadline_ms or None,
         "timeout_ms": task.timeout_ms or None,
-        "reason": t.REASON_NAMES[task.reason],
+        "reason": t.REASON_NAMES[task.reason or (Reason.CLEANUP if task.is_unwinding else Reason.NONE)],
         "replaced_by": debounce.find_replacement(txn, task.id) if task.reason == Reason.REPLACED else None,
-        "cancelling": task.is_cancelling,
+        "cancelling": task.is_cancelling or task.is_unwinding,
         "worker": task.worker or None,
         "checkpoint_bytes": None if saved_checkpoint is None else len(saved_checkpoint),
         "depends_on": [[parent, ON_NAMES[condition]] for parent, condition in edge_rows.read_edges(txn, task.id)]
@@ -147,6 +147,7 @@ def task_error(txn: ReadTxn, task: Task, is_visible: VisibilityCheck = hide_all)
 
 def _history_view(task: Task, rows: list[list[Any]], is_visible: VisibilityCheck) -> list[AttemptView]:
     """Return the view of each attempt, including the one that completed, ordered by end time."""
+    errors = map(history.read_any_error, rows)
     attempts: list[AttemptView] = [
         {
             "outcome": outcome,
@@ -159,7 +160,7 @@ def _history_view(task: Task, rows: list[list[Any]], is_visible: VisibilityCheck
             # This exceeds 1 only if a worker repeated a report that was rejected as too late.
             "times": times,
         }
-        for outcome, fence, attempt, started, ended, worker, _, error, times, *_facts in rows
+        for (outcome, fence, attempt, started, ended, worker, _, _, times, *_), error in zip(rows, errors, strict=True)
     ]
     if task.state is State.COMPLETED:
         attempts.append(

@@ -12,7 +12,7 @@ from typing import Any
 from tq import limits
 from tq.errors import TqError
 from tq.model import cbor
-from tq.model.enums import FINAL_STATES, Reason, State
+from tq.model.enums import FINAL_STATES, State
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import WorkflowCancel
 from tq.statemachine.durable import awaited_children, cancelled_children
@@ -142,6 +142,6 @@ def _find_cleaning_ancestor(ctx: ApplyContext, id: bytes) -> bytes:
         outermost = sharing.find_outermost(ctx, item)
         creator = records.find_creator(ctx.txn, item)
         id = awaited_children.find_parent(ctx.txn, outermost.id) or (b"" if creator is None else creator.owner)
-        if id and dependency_edges.read_state(ctx.txn, id)[1] == Reason.CLEANUP:
+        if id and (ancestor := load(ctx, id)) is not None and ancestor.is_cleaning_up:
             return id
     return b""

@@ -162,7 +162,8 @@ class StoredLog(LogCapture):
         step_log = self._context.step_log
         if step_log is None or CURRENT_STEP.get() is not None or self._context.codec is None:
             return False
-        if step_log.is_stopping and REPLAYED_STEP_LOG.get() is step_log:
+        own: Any = REPLAYED_STEP_LOG.get()
+        if own is not None and (own.is_stopping or own.is_repeating):
             return True
         return (step_log.is_durable or step_log.is_dry_run) and (
             step_log.is_rerun or step_log.sequencer.has_undelivered_outcomes

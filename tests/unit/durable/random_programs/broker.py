@@ -163,7 +163,7 @@ class AsyncDirectClient:
         self._broker = broker
         self._runtime = runtime
         self._random = random
-        core: Any = SimpleNamespace(last_index=0, notices=None, address=None)
+        core: Any = SimpleNamespace(last_index=0, notices=None, address=None, keepalive=SimpleNamespace(transfer_ms=0))
         clock: Any = SimpleNamespace(monotonic_ms=broker.now_ms, wall_ms=broker.now_ms)
         self._operations = Operations(core, clock, SeededRandom(random.getrandbits(32)), REQUEST_TIMEOUT_MS)
 

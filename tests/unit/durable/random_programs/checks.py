@@ -163,7 +163,7 @@ class Checker:
         A plain task's run that skips a stored step counts as an attempt, even if it only ends in a suspension.
         """
         may_have_skipped = not self._is_durable and not self._is_path_fixed
-        is_allowed = last_run_end == "failed" or (last_run_end == "suspended" and may_have_skipped)
+        is_allowed = last_run_end in ("failed", "unwound") or (last_run_end == "suspended" and may_have_skipped)
         self._expect(is_allowed, f"the task died after it was {last_run_end}")
 
     def on_function_finished(self) -> None:

@@ -20,7 +20,7 @@ from tq.client import specs
 from tq.errors import StaleFence
 from tq.model import signal_record, step_record
 from tq.model.divergence import Divergence
-from tq.model.enums import COMPLETE, CONTINUE, FAIL, PAUSE, WAIT, ReportOutcome
+from tq.model.enums import CANCELLED, COMPLETE, CONTINUE, FAIL, PAUSE, WAIT, ReportOutcome
 from tq.model.task_spec import JSON, Spec, parse
 from tq.statemachine import commands as c
 from tq.statemachine.views import queries
@@ -34,7 +34,14 @@ TASK_ID = id_of(1)
 RUNS_MAX = 200
 Crashes = Mapping[int, Literal["before", "after"]]
 """When to kill the worker, by the number of the write. Batches of rows and outcomes are numbered together from 1."""
-RUN_ENDS = {COMPLETE: "completed", CONTINUE: "continued", FAIL: "failed", PAUSE: "paused", WAIT: "suspended"}
+RUN_ENDS = {
+    COMPLETE: "completed",
+    CONTINUE: "continued",
+    FAIL: "failed",
+    PAUSE: "paused",
+    WAIT: "suspended",
+    CANCELLED: "unwound",
+}
 
 
 class Execution:
@@ -158,7 +165,7 @@ class Execution:
             divergence = Divergence(*body)
             checker.on_paused(divergence)
             self.case.count(f"pauses of {'changed' if checker.is_deployment_new else 'unchanged'} code", body[3])
-        elif kind != WAIT:
+        elif kind not in (WAIT, CANCELLED):
             checker.on_function_finished()
             if kind == CONTINUE:
                 checker.begin_generation()

@@ -89,9 +89,14 @@ async def _interpret(generation: int) -> int:
         unexpected = [
             part for part in parts_of(error) if isinstance(part, Exception) and not isinstance(part, RANDOM_ERRORS)
         ]
-        if unexpected and not current().cancelled:
+        # In a rehearsal, the steps in `finally` return None.
+        if unexpected and not (current().cancelled or _is_rehearsal()):
             execution.checker.violations.append(f"the function raised {unexpected[0]!r}")
         raise
+
+
+def _is_rehearsal() -> bool:
+    return current().step_log is not None and current().step_log.is_rehearsal
 
 
 def _interpret_in_thread(generation: int) -> int:
@@ -122,7 +127,7 @@ class Interpreter:
         self._generation = generation
         self._loop = execution.case.loop
         self._lock: Any = trio.Semaphore(1) if self._loop == "trio" else asyncio.Semaphore(1)
-        self._received = execution.checker.begin_pass()
+        self._received = [] if _is_rehearsal() else execution.checker.begin_pass()
 
     async def evaluate(self, node: Node, last: int) -> int:
         """Run a node, and return its value. ``last`` is the value of the previous node."""

@@ -5,7 +5,7 @@ import pytest
 from tests.support.explanations import explain
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq.errors import InvalidState, StaleFence
-from tq.model import cleanup_rows
+from tq.model import cleanup_rows, step_record
 from tq.model.enums import Feature, ReportOutcome
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
@@ -27,6 +27,7 @@ def running_saga(queues=()):
     (children,) = cleanup_rows.encode_children([id_of(CHILD)])
     undo = encode(Spec(id_of(UNDO), "echo", b"", order_key="k"))
     rows = [(cleanup_rows.START_ROW, None), (b"step", undo), (cleanup_rows.restrict(children, queues), None)]
+    rows.append((step_record.SETTLED_ROW, None))  # It does not unwind.
     d.execute(c.StepsAppend([[id, fence, number, *row, False] for number, row in enumerate(rows)]))
     return d, fence
 

@@ -81,7 +81,9 @@ class Call:
 @pytest.mark.parametrize("is_abandoned", [False, True], ids=["job", "abandoned thread"])
 def test_failure_is_held_while_a_thread_runs(is_abandoned, is_in_step):
     (rig, attempt), release = start(), threading.Event()
-    step_log = attempt.context.step_log = SimpleNamespace(running={Call(): None}, has_progressed=False)
+    step_log = attempt.context.step_log = SimpleNamespace(
+        running={Call(): None}, has_progressed=False, is_unwinding=False
+    )
     thread = threading.Thread(target=release.wait, args=[60])
     thread.start()
 
