@@ -5,6 +5,7 @@ All processes append whole lines to one file, so the lines are in chronological 
     ended     An accepted order finished. It is dead only if planned, and cancelled only if requested.
     paid      A completed order's effects exist once. Any other order's are compensated, last step first.
     again     No step ran under a higher fencing token than a later step, which starts after its result is stored.
+    locked    An order that did any work under its lock released it, under one key and after that work.
     answer    A promise has one value, and the order that awaited it received that value.
 """
 
@@ -32,7 +33,7 @@ for which it waits. Frail: one failure ends it, and it is retried until it compl
 
 
 class Ledger:
-    """Appends events: ordered, accepted, cancelling, answering, answered, refused, ran and undone.
+    """Appends events: ordered, accepted, cancelling, answering, answered, refused, ran, undone and unlocked.
 
     documents.py adds events that have a ``document`` instead of an ``order``.
     """
@@ -79,6 +80,7 @@ def check(lines: Iterable[Mapping[str, Any]], ends: Mapping[str, End]) -> Iterat
         yield from _ended(order, ordered["plan"], end, events)
         yield from _paid(order, end, order_lines)
         yield from _again(order, order_lines)
+        yield from _locked(order, order_lines)
         if end.result is not None:
             yield from answers.check(order, ordered["promise"], *end.result[2:])
 
@@ -130,6 +132,20 @@ def _again(order: str, order_lines: list[Mapping[str, Any]]) -> Iterator[Violati
             yield Violation(
                 "again", order, f"{earlier} ran under {max(fences[earlier])}, {later} under {min(fences[later])}"
             )
+
+
+def _locked(order: str, order_lines: list[Mapping[str, Any]]) -> Iterator[Violation]:
+    runs = [line for line in order_lines if line["what"] == "ran"]
+    work_fences = [line["fence"] for line in runs if line["step"] in STEPS]
+    if not work_fences or all(line["step"] != "lock" for line in runs):
+        return
+    releases = [line for line in runs if line["step"] == "unlock"]
+    if all(line["what"] != "unlocked" for line in order_lines):
+        yield Violation("locked", order, "its lock was never released")
+    elif len(keys := {line["key"] for line in releases}) > 1:
+        yield Violation("locked", order, f"its lock was released under several keys: {sorted(keys)}")
+    elif max(work_fences) > (fence := min(line["fence"] for line in releases)):
+        yield Violation("locked", order, f"it released its lock under {fence}, and worked under {max(work_fences)}")
 
 
 class _Answers:

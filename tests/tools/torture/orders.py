@@ -1,12 +1,15 @@
 """A durable order task that charges, awaits approval, books, sleeps, awaits delivery, and fails if planned.
 
-It runs on trio, on asyncio, in threads and in child processes. Its effects are recorded in a ledger outside tq.
+It runs on trio, on asyncio, in threads and in child processes. Its effects are recorded in a ledger outside tq. Most
+orders hold a lock, which a step in ``finally`` releases.
 """
 
 from __future__ import annotations
 
 import os
 import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -116,6 +119,30 @@ async def sell(order: str, plan: str) -> list[str]:
     return [token, receipt, *approval, signature]
 
 
+@step
+async def lock(order: str) -> None:
+    ran("lock", order)
+
+
+@step
+async def unlock(order: str) -> None:
+    LEDGER.write("unlocked", order=order, fence=current().fence, key=ran("unlock", order))
+
+
+@asynccontextmanager
+async def locked(order: str) -> AsyncIterator[None]:
+    await lock(order)
+    try:
+        yield
+    finally:
+        await unlock(order)
+
+
+async def sell_locked(order: str, plan: str) -> list[str]:
+    async with locked(order):
+        return await sell(order, plan)
+
+
 # ---- in threads and child processes --------------------------------------------------------------------
 
 
@@ -153,7 +180,25 @@ def sell_here(order: str, plan: str) -> list[str]:
     return [token, receipt, approval, signature]
 
 
-def declare_sellers(prefix: str, **options: Any) -> tuple[Any, ...]:
+@step
+def lock_here(order: str) -> None:
+    ran("lock", order)
+
+
+@step
+def unlock_here(order: str) -> None:
+    LEDGER.write("unlocked", order=order, fence=current().fence, key=ran("unlock", order))
+
+
+def sell_locked_here(order: str, plan: str) -> list[str]:
+    lock_here(order)
+    try:
+        return sell_here(order, plan)
+    finally:
+        unlock_here(order)
+
+
+def declare_sellers(prefix: str, sell: Any, sell_here: Any, **options: Any) -> tuple[Any, ...]:
     options |= {"queue": ORDERS, "retry": RETRY}
     return (
         app.durable_task(name=f"{prefix}-trio", runtime="trio", **options)(sell),
@@ -163,6 +208,6 @@ def declare_sellers(prefix: str, **options: Any) -> tuple[Any, ...]:
     )
 
 
-SELLERS: Final = declare_sellers("sell")
-RETRIABLE_SELLERS: Final = declare_sellers("resell", wait_for_cleanup=False)
+SELLERS: Final = declare_sellers("sell", sell_locked, sell_locked_here)
+RETRIABLE_SELLERS: Final = declare_sellers("resell", sell, sell_here, wait_for_cleanup=False)
 """Their orders can be retried after they have failed, because their compensations wait for a day."""
