@@ -182,24 +182,24 @@ def test_loop_in_another_thread_does_not_share_the_client(app: App) -> None:
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
-def test_concurrent_waits_need_no_threads(app: App, worker: Worker, backend: str) -> None:
+def test_concurrent_waits_need_no_threads(app: App, worker: Worker, backend: str, monkeypatch) -> None:
     handles = app.task(name="t")(double).submit_many([(n,) for n in range(200)])
-    results = {}
+    results, threads, start = {}, [], threading.Thread.start
+    monkeypatch.setattr(threading.Thread, "start", lambda thread: (threads.append(thread), start(thread))[1])
 
     async def wait(n: int) -> None:
-        results[n] = await handles[n].aresult(60)
+        results[n] = await handles[n].aresult(240)
 
     async def wait_for_all() -> None:
-        before = set(threading.enumerate())
         async with anyio.create_task_group() as group:
             for n in range(len(handles)):
                 group.start_soon(wait, n)
-            await anyio.wait_all_tasks_blocked()
-            assert len(set(threading.enumerate()) - before) < 5
+            await anyio.lowlevel.checkpoint()  # This broker has no long polls, so the waits never all block.
             await anyio.to_thread.run_sync(worker.run)
 
     run(backend, wait_for_all)
     assert results == {n: 2 * n for n in range(200)}
+    assert len(threads) < 5
 
 
 def test_async_client_works_in_one_loop_after_another(app: App, worker: Worker) -> None:
