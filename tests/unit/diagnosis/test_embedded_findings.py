@@ -19,6 +19,7 @@ NEED_SEVERAL_NODES = {
     *("time_zones", "versions", "removed", "slow_copy", "even", "peers", "waiting", "replicas_disagree"),
 }
 GROUP = {"type": "send", "name": "post", "error": "OSError", "count": 2, "example": "id", "tries": 10, "since": 1.0}
+STUCK_CLEANUP = {"type": "sell", "obstacle": "paused", "count": 2, "example": "id"}
 SCHEDULE = {"name": "nightly", "run": "id", "state": "running", "age": 90.0, "is_repeated": True}
 LOST = {"name": "web-1", "heard_ms": 1_000, "running": 2}
 BY_TYPE = [{"type": "send", "count": 4, "since": 1.0}, {"type": "print", "count": 3, "since": 2.0}]
@@ -63,6 +64,7 @@ FINDINGS = [
     ("diverged", 2, "tq resolve", queue(diverged=2)),
     ("error_pause", 2, "tq explain", queue(diverged=2, more={"error_pauses": [GROUP]})),
     ("failing_steps", 2, "tq explain", queue(more={"failing_steps": [GROUP]})),
+    ("stuck_cleanup", 2, "--skip-cleanup", queue(more={"stuck_cleanups": [STUCK_CLEANUP]})),
     ("shared_key", 2, "tq explain", queue(more={"shared_keys": [GROUP]})),
     ("retrying_key", 2, "tq explain", queue(more={"retrying_keys": {**GROUP, "key": "k", "waiting": "id"}})),
     ("schedule_blocked", 1, "tq explain", queue(more={"blocked_schedules": [SCHEDULE]})),

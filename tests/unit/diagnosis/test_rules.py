@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Iterator
+from typing import get_args
 
 import pytest
 
@@ -13,7 +14,7 @@ from tq.diagnosis import rules
 from tq.diagnosis.findings import Remedy, Rule
 from tq.diagnosis.task_rules import SENTENCES
 from tq.diagnosis.templates import fill, fill_command
-from tq.model.explain_facts import LAST_ERROR
+from tq.model.explain_facts import LAST_ERROR, CleanupObstacle
 
 
 def list_fields(*templates: str) -> set[str]:
@@ -26,6 +27,8 @@ def find_calls(*patterns: str) -> Iterator[ast.Call]:
 
 
 def list_choices(node: ast.expr) -> list[ast.expr]:
+    if ast.unparse(node) == "f'cleanup.{obstacle}'":
+        return [ast.Constant(f"cleanup.{obstacle}") for obstacle in get_args(CleanupObstacle)]
     return [node.body, node.orelse] if isinstance(node, ast.IfExp) else [node]
 
 

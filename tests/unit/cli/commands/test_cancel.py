@@ -7,7 +7,7 @@ import json
 import attrs
 import pytest
 
-from tests.unit.cli.fake import ID, JOB, FakeClient, make_task, run
+from tests.unit.cli.fake import ID, JOB, FakeClient, run
 from tq.client.models import Changed, Explanation
 from tq.errors import NotFound
 
@@ -15,17 +15,17 @@ FILTER = ["--queue", "mail", "--yes"]
 
 
 def test_cancel_by_id_can_wait() -> None:
-    client = FakeClient(cancel_many=[Changed(ID, "cancelling")], wait=make_task(state="cancelled"))
+    client = FakeClient(cancel_many=[Changed(ID, "cancelling")], _wait_for_stop="cancelled")
     result = run(client, "cancel", ID, "--grace", "2s", "--wait", "5")
     assert result.stdout.splitlines()[1] == f"{ID}\tcancelled"
-    assert client.requests[:2] == [("cancel_many", ([ID],), {"grace": 2.0}), ("wait", (ID, 5.0), {})]
+    assert client.requests[:2] == [("cancel_many", ([ID],), {"grace": 2.0}), ("_wait_for_stop", (ID, 5.0), {})]
 
 
 def test_wait_includes_a_stopping_predecessor() -> None:
     facts = iter([{"predecessor": "old"}, {}])
-    client = FakeClient(explain=lambda _id: Explanation("cancelled", next(facts)))
+    client = FakeClient(explain=lambda _id: Explanation("cancelled", next(facts)), _wait_for_stop="cancelled")
     assert run(client, "cancel", ID, "--wait", "5").exit_code == 0
-    assert ("wait", ("old", 5.0), {}) in client.requests
+    assert ("_wait_for_stop", ("old", 5.0), {}) in client.requests
 
 
 def test_rejected_cancellation_exits_with_1() -> None:
