@@ -71,7 +71,7 @@ def _check_attempt_counts(id: str, task: TaskHistory) -> Iterator[Violation]:
     if unconfirmed_fences.difference(reset_fences):
         return  # A step that got no response may or may not have reset the counters.
     outcomes = {**no_progress, **outcome_by_fence}
-    # No worker is told that its grant is the first of an unwinding, so the counts must fit one of the possibilities.
+    # A grant does not show whether it begins an unwinding, so the counts must fit one of the possibilities.
     unwinding_fences = [inf, *(sorted(task.fences(), reverse=True) if final.has_unwound else ())]
     attempts = (list(_check_counters(id, task, outcomes, reset_fences, fence)) for fence in unwinding_fences)
     if (violations := next(attempts)) and all(attempts):
