@@ -80,12 +80,14 @@ class FallbackIndex:
         self._ready_index = ready_index
         self._gated_lanes = gated_lanes
 
-    def refresh(self, sessions: Mapping[bytes, Session], manifests: ManifestIndex) -> None:
-        """Recompute the index after a session or a manifest has changed."""
+    def refresh(self, sessions: Mapping[bytes, Session], manifests: ManifestIndex, state_format: int) -> None:
+        """Recompute the index after a session, a manifest or the format has changed."""
         fallbacks = [session for session in sessions.values() if session.is_fallback]
         regular = [session for session in sessions.values() if not session.is_fallback] if fallbacks else []
         current_types = set[str]().union(*[session.types for session in regular])
-        workers = {session.id: _describe(session, regular, current_types, manifests) for session in fallbacks}
+        workers = {
+            session.id: _describe(session, regular, current_types, manifests, state_format) for session in fallbacks
+        }
         if workers != self.workers:
             self.workers = workers
 
@@ -141,9 +143,9 @@ class FallbackIndex:
 
 
 def _describe(
-    session: Session, regular: list[Session], current_types: set[str], manifests: ManifestIndex
+    session: Session, regular: list[Session], current_types: set[str], manifests: ManifestIndex, state_format: int
 ) -> FallbackWorker:
-    types = frozenset(session.types) - session.features
+    types = session.task_types(state_format)
     versions = [version for version in manifests.versions.values() if not types.isdisjoint(version.declared)]
     # A version that a deploy has replaced keeps only the types that its successor lacks.
     current = [version for version in versions if len(version.tasks) == len(version.declared)]
