@@ -68,6 +68,8 @@ class DurableContext(AttemptState):
             self.step_log.cancel_if_due()
         return super().wait_cancelled(timeout)
 
+    wait_cancelled.__doc__ = AttemptState.wait_cancelled.__doc__
+
     def children_to_cancel(self) -> list[Any] | None:
         """Return the body of the WAIT outcome that lists the tasks to cancel along with this one, or None."""
         return None if self.step_log is None else self.step_log.waits.children_to_cancel()

@@ -5,6 +5,7 @@ import pytest
 from tests.simulation.statemachine.harness import START_MS, Harness
 from tq.model import cleanup_rows
 from tq.model.enums import STEP_HEADER, Feature, Outcome
+from tq.model.step_record import SETTLED_ROW
 from tq.model.task_spec import ON_DONE, Spec, encode
 from tq.statemachine import commands as c
 
@@ -23,7 +24,7 @@ def test_held_compensation_matches_the_model(start: dict[str, int], commands: li
     ((_id, fence, _session),) = pair.apply([c.Claim(SESSION, 1, [], 1)]).granted
     undo = Spec(UNDO, "echo", b"", expires_in_ms=60_000, deadline_ms=70_000, **start)
     undo = undo._replace(headers=((STEP_HEADER, CHILD.hex()),), depends_on=((CHILD, ON_DONE),))
-    rows = [(cleanup_rows.START_ROW, None), (b"step", encode(undo))]
+    rows = [(cleanup_rows.START_ROW, None), (b"step", encode(undo)), (SETTLED_ROW, None)]
     pair.apply([c.StepsAppend([[SAGA, fence, number, *row, False] for number, row in enumerate(rows)])])
     pair.apply([c.Report(SESSION, [[SAGA, fence, int(Outcome.FAIL), [["E", "m", "t"], True, None]]], 0)])
     for command in commands:

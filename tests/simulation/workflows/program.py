@@ -58,8 +58,14 @@ class Program:
                 self._fail_if_broken(call)
             return result_of(name, argument)
 
+        def is_unwinding() -> bool:
+            return current().step_log is not None and current().step_log.is_unwinding
+
         def plan(argument: Value | None = None, *, name: str) -> Value | Workflow[Value]:
             call = history.calls[name]
+            if is_unwinding():  # This replay only looks for open blocks, and cannot start anything.
+                workflow = self.build(call.body)
+                return workflow.result() if call.way == "awaits" else workflow
             with self._running(call, argument):
                 self._fail_if_broken(call)
             if self.is_queue_limited:  # The submission may be rejected, in this attempt and in all the others.

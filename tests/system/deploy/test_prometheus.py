@@ -80,9 +80,10 @@ class Prometheus:
             with urllib.request.urlopen(url, timeout=10) as response:
                 return json.load(response)["data"]
         except urllib.error.HTTPError as error:
-            if error.code == http.HTTPStatus.SERVICE_UNAVAILABLE:
-                return {}
-            raise AssertionError(error.read().decode()) from error
+            with error:
+                if error.code == http.HTTPStatus.SERVICE_UNAVAILABLE:
+                    return {}
+                raise AssertionError(error.read().decode()) from error
         except urllib.error.URLError:
             return {}
 
