@@ -320,6 +320,9 @@ def _end_unwinding(log: StepLog, ending: _Ending, *, is_from_cleanup: bool) -> N
         if isinstance(ending.error, BaseExceptionGroup):
             ending.error = ending.error.subgroup(Exception)
         return
+    if (error := log.unwinding.find_swallowed_error()) is not None:
+        ending.error = error
+        return
     log.dismiss()
     log.has_unwound, ending.error = True, Stopped()
 

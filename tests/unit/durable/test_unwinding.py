@@ -204,6 +204,44 @@ def test_handler_that_swallows_the_cancellation_leaves_the_block(broker, has_ste
     assert (handle.cancel(wait=HOUR), shop.log) == ("cancelled", ["lock", *["mail"] * has_step, "unlock", "unlock"])
 
 
+def swallows_in_a_loop(shop):
+    with shop.locked():
+        for item in range(3):
+            with suppress(BaseException):
+                shop.collect(item)
+                sleep(DAY)
+
+
+async def aswallows(shop):
+    async with shop.alocked():
+        with suppress(BaseException):
+            await shop.acollect(0)
+            await sleep(DAY)
+
+
+async def swallows_around_gather(shop):
+    async def branch():
+        await shop.acollect(0)
+        await sleep(DAY)
+
+    async with shop.alocked():
+        with suppress(BaseException):
+            await asyncio.gather(branch())
+
+
+async def trio_swallows(shop):
+    await aswallows(shop)
+
+
+@pytest.mark.parametrize("body", [swallows_in_a_loop, aswallows, swallows_around_gather, trio_swallows])
+def test_cleanup_that_a_bare_except_hides_is_reported_as_failed(broker, body):
+    shop, handle = start(broker, body)
+    assert (handle.cancel(wait=60), shop.log) == ("cancelled", ["lock", "collect0"])
+    explanation = broker.client.explain(handle.id)
+    assert explanation.facts["cleanup"] == "failed"
+    assert "swallowed its cancellation" in explanation.why
+
+
 def test_handler_of_cancelled_error_does_not_continue_a_loop(broker):
     async def body(shop):
         async with shop.alocked():
@@ -254,6 +292,66 @@ def test_failing_step_finishes_only_if_it_is_cleanup(broker, body, log):
     shop.failures.clear()
     shop.log.clear()
     assert (handle.cancel(wait=60), shop.log) == ("cancelled", [log])
+
+
+def releases_in_a_loop(shop):
+    try:
+        shop.collect()
+    finally:
+        for item in range(8):
+            shop.unlock(item)
+    shop.mail()
+
+
+def has_a_long_cleanup(shop):
+    try:
+        shop.collect()
+    finally:
+        for item in range(8):
+            shop.lock(item)
+            shop.mail(item)
+            shop.unlock(item)
+    shop.collect(2)
+
+
+async def areleases_in_a_loop(shop):
+    try:
+        await asyncio.gather(shop.acollect(1), shop.acollect(2))
+    finally:
+        for item in range(8):
+            await shop.aunlock(item)
+    await shop.amail()
+
+
+@pytest.mark.parametrize(
+    ("body", "log"),
+    [
+        (releases_in_a_loop, ["unlock6", "unlock7"]),
+        (has_a_long_cleanup, ["unlock6", "lock7", "mail7", "unlock7"]),
+        (areleases_in_a_loop, ["unlock6", "unlock7"]),
+    ],
+)
+def test_cleanup_of_many_steps_finishes(broker, body, log):
+    shop = Shop()
+    fail(shop, "unlock6", ConnectionError, ALWAYS)
+    shop, handle = start(broker, body, shop=shop)
+    shop.failures.clear()
+    shop.log.clear()
+    assert (handle.cancel(wait=60), shop.log) == ("cancelled", log)
+
+
+def test_long_loop_costs_few_replays(broker):
+    def body(shop):
+        for item in range(100):
+            shop.lock(item)
+            shop.collect(item)
+
+    shop = Shop()
+    fail(shop, "collect99", ConnectionError, ALWAYS)
+    shop, handle = start(broker, body, shop=shop)
+    shop.calls, effects = 0, len(shop.log)
+    assert (handle.cancel(wait=60), len(shop.log)) == ("cancelled", effects)
+    assert shop.calls <= 8
 
 
 @pytest.mark.parametrize("is_polling", [False, pytest.param(True, marks=pytest.mark.slow)])

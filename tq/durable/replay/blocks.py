@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import enum
 import re
+import threading
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from functools import cached_property
@@ -40,6 +41,7 @@ from tq.durable.replay.sequencer import PATIENCE_MS
 from tq.durable.replay.step_errors import StepErrors
 from tq.model.step_record import READING_NAME
 from tq.util.error_chain import find_cause_ids
+from tq.util.event_loop import current_loop_task
 from tq.verdicts import Stopped, parts_of
 
 _CODE_ATTRIBUTES: Final = ("status", "status_code", "code", "errno")
@@ -111,6 +113,7 @@ class Findings:
         final: The situations whose errors are final.
         interrupted: The keys of the calls that an unwinding has probed in vain, by their name and that of the step
             before them.
+        swallowed: The targets of the probes after which the function has continued as if nothing had been raised.
         rehearsal_count: The number of rehearsals since the latest record.
         is_rehearsing: Whether ``rehearse_alongside`` is running.
         has_probed_branches: Whether an unwinding has made its one probe at many similar branches.
@@ -127,6 +130,7 @@ class Findings:
     final: set[Situation] = attrs.Factory(set)
     interrupted: dict[tuple[str, str], set[bytes]] = attrs.Factory(dict)
     originals: dict[bytes, tuple[BaseException, TracebackType | None]] = attrs.Factory(dict)
+    swallowed: set[Failure] = attrs.Factory(set)
     rehearsal_count: int = 0
     is_rehearsing: bool = False
     has_probed_branches: bool = False
@@ -176,6 +180,7 @@ class Blocks:
         self._passed: defaultdict[Failure, Counter[str]] = defaultdict(Counter)  # The names of the calls.
         self._situations: dict[Failure, Situation] = {}  # Those in which a trial has begun to pass over calls.
         self._passed_keys: set[bytes] = set()
+        self._struck_branches: set[object] = set()
         self._genuine: dict[int, BaseException] = {}  # The errors that have preceded the first invented result.
         self._passed_count = 0
         self._first_pass_ms = 0
@@ -243,6 +248,9 @@ class Blocks:
         failures = self.find_failures(call, branch, handled) if self.has_struck else {}
         struck = self.probe.targets.intersection(failures)
         if not struck and CANCELLATION not in failures:
+            is_reached = self._log.is_async and self._log.is_main_branch() and self.has_struck
+            if handled is None and (is_reached or (branch.task or threading.get_ident()) in self._struck_branches):
+                self.findings.swallowed |= self.probe.targets
             return Action.RUN
         self._passed_keys.add(call.key)
         return self._pass_over(call, () if CANCELLATION in failures else struck)
@@ -325,6 +333,7 @@ class Blocks:
     def _strike(self, failure: Failure) -> BaseException:
         stopped = ProbeError("a rehearsal") if self.probe is not None and self.probe.is_second else Stopped()
         self.has_struck = True
+        self._struck_branches.add(current_loop_task() or threading.get_ident())
         self._identified[id(stopped)] = stopped, failure
         return stopped
 

@@ -6,8 +6,9 @@ cleanup calls that follow are recorded, retried and suspended like any others. T
 cancellation has occurred, so that later runs repeat it at the same point.
 
 A call without an outcome may itself be a cleanup call whose block has already ended. It then finishes first. Probes at
-the steps before it (``blocks.py``) detect that. They also detect the cleanup of a function that has swallowed its
-cancellation, because ``except asyncio.CancelledError`` does not catch their ``Stopped``.
+the steps before it (``blocks.py``) prove that, and without a proof the cancellation interrupts it, as in Python. They
+also detect the cleanup of a function that has swallowed its cancellation, because ``except asyncio.CancelledError``
+does not catch their ``Stopped``. A bare ``except`` does, so the unwinding of such a function counts as failed.
 
 The function is cancelled in the way that its code expects:
 
@@ -22,20 +23,21 @@ from __future__ import annotations
 import sys
 import threading
 from contextvars import ContextVar
+from itertools import islice, pairwise
 from typing import Any, Final, Protocol
 
 from tq.attempt.state import AttemptState
 from tq.durable.history.entries import Entry, History
-from tq.durable.replay.blocks import Action, Blocks, Failure, Probe
+from tq.durable.replay.blocks import REHEARSALS_MAX, Action, Blocks, Failure, Probe
 from tq.durable.replay.branches import Branch, create_stop_error, is_cancellation
 from tq.durable.replay.matching import Call
 from tq.durable.replay.sequencer import Sequencer
 from tq.model.step_record import Kind
 from tq.util.error_chain import find_causes
 from tq.util.event_loop import current_loop_library, current_loop_task
-from tq.verdicts import Stopped, parts_of
+from tq.verdicts import Fatal, Stopped, parts_of
 
-PROBED_STEPS_MAX: Final = 3  # Each costs a replay. A later call in one `finally` block is not recognized.
+NEAREST_STEPS: Final = 3  # These are always probed, whatever their names. Each probe costs a replay.
 SIMILAR_CALLS_MAX: Final = 3
 CANCELLED_CALL: Final[ContextVar[Unwinding | None]] = ContextVar("tq_cancelled_call", default=None)
 """Set in a ``def`` function's own thread once it has received its cancellation."""
@@ -51,6 +53,8 @@ class UnwoundRun(Protocol):
 
     @property
     def is_async(self) -> bool: ...
+    @property
+    def has_time_to_probe(self) -> bool: ...
     def is_main_branch(self) -> bool: ...
     def note_cancellation(self) -> None: ...
 
@@ -66,6 +70,7 @@ class Unwinding:
         self._stopped: set[object] = set()  # The branches that have made no cleanup call since their cancellation.
         self._interrupted: list[Failure] = []  # The calls that have waited for the cancellation.
         self._first_cleanups: dict[object, str] = {}  # The name of the first such call of each branch.
+        self._undecided_name = ""  # The first call that was stopped although it may be cleanup.
 
     @property
     def is_replayed(self) -> bool:
@@ -92,9 +97,23 @@ class Unwinding:
 
     def stop_again(self, call: Call) -> None:
         """Stop an asyncio task that has swallowed its cancellation, because nothing will cancel it again."""
-        is_asyncio = self._log.is_async and current_loop_library() == "asyncio"
-        if call.awaits_ending and is_asyncio and current_loop_task().cancelling():
+        blocks, is_asyncio = self._log.blocks, self._log.is_async and current_loop_library() == "asyncio"
+        if not call.awaits_ending or (is_asyncio and not current_loop_task().cancelling()):
+            return
+        if call.has_effect and blocks is not None and not blocks.findings.swallowed.isdisjoint(self._interrupted[:1]):
+            self._undecided_name = self._undecided_name or call.name
+        if is_asyncio:
             raise create_stop_error()
+
+    def find_swallowed_error(self) -> Fatal | None:
+        """Return the error with which the unwinding ends if the function has hidden which of its calls are cleanup."""
+        if not self._undecided_name:
+            return None
+        return Fatal(
+            f"the function swallowed its cancellation and then called `{self._undecided_name}`. tq started no further "
+            "steps outside an exception handler, so the steps of enclosing `finally` and `with` blocks may be missing. "
+            "Clean up by hand, and catch `Exception` instead of `BaseException` or everything."
+        )
 
     def _stop_repeated_handler(self, call: Call, branch: object) -> None:
         """End a loop whose bare ``except`` would otherwise call its step for each of the remaining items."""
@@ -188,15 +207,29 @@ class Unwinding:
         return [Failure(key, failure.kind) for key in last_keys if ended[key].step.name == failure.kind[0]]
 
     def _list_steps_before(self, call: Call) -> list[Failure]:
-        """Return the latest steps of the call's branch, and of the branches that it may have awaited since."""
+        """Return the steps that may be in the body of a block whose cleanup makes the call, the nearest first.
+
+        A branch that the call's own has awaited may have run that step. Beyond the nearest steps, a loop counts once.
+        """
+        assert self._log.blocks is not None
         matcher, key = self._log.sequencer.matcher, call.after
-        steps: dict[bytes, Entry] = {}
-        while len(steps) < PROBED_STEPS_MAX and key not in steps and (entry := matcher.find(key)) is not None:
-            steps[key], key = entry, entry.first_record.after
+        chain: dict[bytes, Entry] = {}
+        while key not in chain and (entry := matcher.find(key)) is not None:
+            chain[key], key = entry, entry.first_record.after
+        names = {key: entry.step.name for key, entry in chain.items()}
+        steps = dict(islice(names.items(), NEAREST_STEPS))
         ends = {key: entry.end_order for key, entry in matcher.entries.items() if entry.end_order is not None}
         if ends and (latest := max(ends, key=ends.__getitem__)) not in self._log.history.cleanup_keys:
-            steps[latest] = matcher.entries[latest]
-        return [Failure(key, (entry.step.name, "")) for key, entry in steps.items()]
+            steps[latest] = matcher.entries[latest].step.name
+        # The rest of the rehearsals is kept for the nearest steps of other branches.
+        if self._log.blocks.findings.rehearsal_count < REHEARSALS_MAX // 2 and self._log.has_time_to_probe:
+            kinds: dict[tuple[str, str], bytes] = {}  # The latest step by its name and that of its successor.
+            for key, (successor, name) in zip(names, pairwise([call.name, *names.values()]), strict=True):
+                kinds.setdefault((name, successor), key)
+            for key in sorted(ends.keys() - names.keys(), key=ends.__getitem__, reverse=True):
+                kinds.setdefault((matcher.entries[key].step.name, ""), key)
+            steps |= {key: name for (name, _successor), key in kinds.items()}
+        return [Failure(key, (name, "")) for key, name in steps.items()]
 
 
 def _is_loop_cancellation(error: BaseException) -> bool:
