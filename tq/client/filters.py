@@ -29,7 +29,7 @@ class Filters(TypedDict, total=False):
         tag: A tag that the task must have.
         id_prefix: The first characters of the task ID, with or without dashes.
         id_suffix: Its last characters, which the web UI shows in lists.
-        key: The task's unique, order or idempotency key, or the name of its schedule.
+        key: The task's unique, order, idempotency or promise key, or the name of its schedule.
         worker: The name or session ID of the worker that is running the task or ran it last. After a session has
             closed, its ID matches only completed tasks.
         error: The class of the task's last error, or its name, such as ``"ValueError"`` or

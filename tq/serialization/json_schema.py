@@ -82,7 +82,10 @@ def _object_schema(hint: Any, fields: list[tuple[str, bool]], depth: int) -> Sch
 
 
 def _model_schema(cls: Any, depth: int) -> Schema:
-    """Return the schema of a Pydantic model. A field with an alias has several valid names, so none is required."""
+    """Return the schema of a Pydantic model.
+
+    A field with an alias has several valid names. One is required only at the top level, where a form chooses it.
+    """
     properties, required = {}, []
     for name, field in cls.model_fields.items():
         alias = field.validation_alias
@@ -91,6 +94,6 @@ def _model_schema(cls: Any, depth: int) -> Schema:
         except ConversionError:  # Pydantic can resolve names that tq cannot.
             schema = {}
         properties[alias if isinstance(alias, str) else name] = schema
-        if alias is None and field.serialization_alias is None and field.is_required():
-            required.append(name)
+        if field.is_required() and (depth == DEPTH_MAX or (alias is None and field.serialization_alias is None)):
+            required.append(alias if isinstance(alias, str) else name)
     return {"type": "object", "properties": properties, "required": required}

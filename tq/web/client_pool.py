@@ -30,7 +30,7 @@ PoolKey = tuple[str | None, str, bool]
 
 
 class ResponseCache:
-    """Caches broker responses for one second.
+    """Caches broker responses, by default for one second.
 
     All callers with the same API key share one cache, so ten open browsers load the brokers as much as one.
     """
@@ -40,11 +40,11 @@ class ResponseCache:
         self._entries: dict[str, tuple[float, Any]] = {}  # (monotonic time of the fetch, response), by name.
         self._locks: dict[str, anyio.Lock] = {}  # Held while the response with this name is being fetched.
 
-    async def get_or_fetch(self, name: str, fetch: Callable[[], Awaitable[T]]) -> T:
+    async def get_or_fetch(self, name: str, fetch: Callable[[], Awaitable[T]], ttl_s: float = CACHE_TTL_S) -> T:
         """Return the cached value for ``name``, or fetch it. Concurrent callers share a single fetch."""
         async with self._locks.setdefault(name, anyio.Lock()):
             entry = self._entries.get(name)
-            if entry is None or self._clock.monotonic_s() - entry[0] >= CACHE_TTL_S:
+            if entry is None or self._clock.monotonic_s() - entry[0] >= ttl_s:
                 entry = self._entries[name] = (self._clock.monotonic_s(), await fetch())
             value: T = entry[1]
             return value

@@ -45,7 +45,12 @@ def resolve(
     ] = None,
     position: Annotated[
         int | None,
-        typer.Option("--position", metavar="N", min=0, help="Fail unless the task is still paused at this position."),
+        typer.Option(
+            "--position",
+            metavar="N",
+            min=0,
+            help="Fail unless the task is still paused at this position, which its JSON output has.",
+        ),
     ] = None,
     all_alike: Annotated[
         bool, typer.Option("--all", help="Also resolve all other tasks that have the same divergence.")

@@ -16,6 +16,7 @@ from tq.model import step_record
 from tq.model.enums import FINAL_STATES, PART_HISTORY, PROMISE_HEADERS, Reason, State
 from tq.model.explain_facts import LAST_ERROR, Clause, WireFacts, clause, format_error, is_argument_error
 from tq.model.task_spec import ON_NAMES, Spec, parse
+from tq.statemachine.apply_context import ReadContext
 from tq.statemachine.attempts import history, suspects
 from tq.statemachine.blockers.find import AHEAD_MAX, find_limit_wait
 from tq.statemachine.blockers.workers import Workers
@@ -34,7 +35,7 @@ from tq.statemachine.hooks import trigger
 from tq.statemachine.limits import key_limits, overtaking
 from tq.statemachine.queues import queue_settings
 from tq.statemachine.stored_text import VisibilityCheck
-from tq.statemachine.tasks import debounce, stopping_holders
+from tq.statemachine.tasks import debounce, stopping_holders, update
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.duplicates import find_other_key_holder
@@ -86,6 +87,12 @@ def _explain_task(inquiry: Inquiry, task: Task) -> _Clauses:
         facts["returned"] = str(UUID(bytes=delegated[0]))
     if task_keys := _name_keys(parse(txn.get(Table.SPECS, task.id) or b"")):
         facts["keys"] = task_keys
+    if state in (State.SCHEDULED, State.PENDING):
+        update_obstacle, edit_obstacle = update.list_obstacles(ReadContext(txn), task)
+        if update_obstacle:
+            facts["update_obstacle"] = update_obstacle
+        if edit_obstacle:
+            facts["edit_obstacle"] = edit_obstacle
     yield from _check_state(inquiry, task)
     yield cleanup.check_support(txn, task)
     if state not in FINAL_STATES:

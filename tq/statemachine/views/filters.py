@@ -21,13 +21,13 @@ import attrs
 from tq import limits
 from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.errors import InvalidRequest
-from tq.model.enums import CRON_HEADER, FINAL_STATES, KEY_HELD, KEY_STATUSES, STATE_GROUPS, State
+from tq.model.enums import CRON_HEADER, FINAL_STATES, KEY_HELD, KEY_STATUSES, PROMISE_KEY_HEADER, STATE_GROUPS, State
 from tq.model.task_spec import Spec, parse
 from tq.statemachine import format_version, replay_only
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.session_state import read_worker_name
 from tq.statemachine.commands import FORMAT_BY_FILTER_LENGTH
-from tq.statemachine.log_formats import SEARCH_FILTERS_FORMAT
+from tq.statemachine.log_formats import PROMISE_KEY_FILTER_FORMAT, SEARCH_FILTERS_FORMAT
 from tq.statemachine.queues.interning import find_name, find_number
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.duplicates import find_other_key_holder
@@ -66,7 +66,7 @@ class Filter:
         place: The location of that error, as returned by ``failures.error_location``.
         payload: Text that the payload contains, ignoring ASCII case.
         unique_key: ``held`` if another task must hold the task's unique key, or ``free`` if none may.
-        key: The task's unique, debounce, order or idempotency key, or the name of its schedule.
+        key: The task's unique, debounce, order, idempotency or promise key, or the name of its schedule.
         message: Text in the message of the last error, ignoring ASCII case. Only a worker's errors are searched,
             because the broker's own can name hidden tasks.
     """
@@ -424,7 +424,9 @@ class Matcher:
         self.spec_bytes += len(raw)
         if self._tag is not None and (self._tag_bytes not in raw or self._tag not in parse(raw).tags):
             return False
-        if self._key is not None and (self._key.encode() not in raw or self._key not in _list_keys(parse(raw))):
+        if self._key is not None and (
+            self._key.encode() not in raw or self._key not in _list_keys(parse(raw), self._state_format)
+        ):
             return False
         needles = self._payload_needles
         if needles is None:
@@ -445,9 +447,11 @@ class Matcher:
         return is_match
 
 
-def _list_keys(spec: Spec) -> list[str | None]:
+def _list_keys(spec: Spec, state_format: int) -> list[str | None]:
+    headers = dict(spec.headers)
+    promise_key = headers.get(PROMISE_KEY_HEADER) if state_format >= PROMISE_KEY_FILTER_FORMAT else None
     rule_keys = [rule[0] for rule in (spec.unique, spec.debounce) if rule]
-    return [spec.idempotency_key, spec.order_key, *rule_keys, dict(spec.headers).get(CRON_HEADER)]
+    return [spec.idempotency_key, spec.order_key, *rule_keys, headers.get(CRON_HEADER), promise_key]
 
 
 def _encoded_variants(text: str) -> set[bytes]:

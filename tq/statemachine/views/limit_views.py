@@ -149,7 +149,8 @@ def _has_rejected_calls(txn: ReadTxn, id: bytes) -> bool:
 
 def _key_view(key: str, limit: NamedLimit, whole: LimitView, now_ms: int) -> LimitKeyView:
     has_override = limit.override is not None and limit.override[0] == whole["kind"]
-    view: LimitKeyView = {"key": key, **_state(limit, "override" if has_override else whole["source"], now_ms)}
+    source = "override" if has_override else whole["source"]
+    view: LimitKeyView = {"key": key, "has_override": has_override, **_state(limit, source, now_ms)}
     if (paused_until_ms := whole["paused_until_ms"]) is not None:
         opens_at_ms = max(limit.opens_at_ms, paused_until_ms)
         view["paused_until_ms"] = max(limit.paused_until_ms, paused_until_ms)

@@ -75,7 +75,7 @@ async def set_cron(
     return await context.client.set_cron_spec(CronSpec(name, expression, task, tz, **when))
 
 
-@endpoint("DELETE", "/crons/{name}", MANAGE)
+@endpoint("DELETE", "/crons/{name}", MANAGE, "tq cron remove {name}")
 async def remove_cron(context: RequestContext, name: CronName) -> None:
     """Delete a schedule. Tasks that it has already submitted are not affected."""
     await context.client.remove_cron(name)

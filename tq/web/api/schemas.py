@@ -83,7 +83,11 @@ class RateString(String):
 
     def validate(self, field: str, value: Any) -> str:
         rate: str = normalize_rate(value)
-        return rate if rates.split(rate) else super().validate(field, value)
+        if isinstance(rate, str) and rates.split(rate):
+            return rate
+        if not isinstance(value, str) or not re.fullmatch(self.pattern or "", value):
+            raise InvalidRequest.of(field, value, f"must be {self.description}")
+        return super().validate(field, value)
 
 
 @attrs.frozen

@@ -1,7 +1,7 @@
 // Keeps a page up to date by fetching it again and updating all of its content, except elements with data-static.
 // Rows (data-key) stay in place while they are under the pointer, have the keyboard focus or are selected.
 // Selected text, edited forms and open details survive a refresh. data-part names a section, so that it keeps such state
-// when its neighbours come and go.
+// when its neighbours come and go. A page that is not current says so. drafts.js has the helpers for form fields.
 "use strict";
 
 const EVERY_MS = Number(document.body.dataset.refreshMs ?? 2000);
@@ -11,40 +11,44 @@ const BACKOFF_MS_MAX = 30000;
 const SLOW_MS = document.querySelector(".account") ? 1400 : Infinity;
 const IS_LIVE = "refreshes" in document.body.dataset;
 const NOTICE_MS = 10000;  // How long a success notice stays, because it describes a state that may pass.
-const DRAFT_KEY = "tq-draft";
 const STREAM_CHARS_MAX = 65536;
 let lastRefreshAt = Date.now();
 let pauseMs = EVERY_MS;
 let isSubmitting = false;
+let hasRefreshFailed = false;
+let isHoldingOldRows = false;
 
 const escapeOverrides = (text) => text.replace(/[\u202a-\u202e\u2066-\u2069]/g, (mark) => `\\u${mark.charCodeAt(0).toString(16)}`);
 const keyOf = (node) => node.nodeType === 1 ? node.dataset.key ?? node.dataset.part : undefined;
-const actionOf = (node) => node.getAttribute?.("action");
 const isSameKind = (a, b) => a.nodeName === b.nodeName && actionOf(a) === actionOf(b);
 
 /** Updates `old` in place to match `fresh`. */
 function morph(old, fresh) {
   if (old.isEqualNode(fresh)) return;
   if (old.nodeType !== 1) {
-    if (!hasSelectedText(old)) old.nodeValue = fresh.nodeValue;
+    if (hasSelectedText(old)) isHoldingOldRows = true; else old.nodeValue = fresh.nodeValue;
     return;
   }
   // Hidden fields without autocomplete hold a form's token, which only renewTokens may change.
-  if (old.matches("[data-static], [type=hidden][autocomplete=off]") || old.matches("form") && isEdited(old)) return;
+  if (old.matches("[data-static], [type=hidden][autocomplete=off]")) return;
+  if (old.matches("form")) old.querySelector(".withdrawn")?.remove();
+  if (old.matches("form") && isEdited(old)) return updateIdleFields(old, fresh);
   if ("expand" in fresh.dataset && !("expand" in old.dataset)) old.open = true;
   for (const {name} of [...old.attributes]) if (!fresh.hasAttribute(name) && name !== "open") old.removeAttribute(name);
   for (const {name, value} of fresh.attributes) if (old.getAttribute(name) !== value && name !== "open") old.setAttribute(name, value);
   if (old.querySelector(":scope > [data-key]") && isHeld(old.closest("table") ?? old)) return updateRowsInPlace(old, fresh);
-  if (keyOf(old) && hasSelectedTasks(old) && !taskCheckboxes(fresh).length) return;  // No task matches any more.
+  if (keyOf(old) && hasSelectedTasks(old) && !taskCheckboxes(fresh).length) return old.querySelectorAll("[data-key]").forEach(markGone);
   morphChildren(old, fresh);
+  // A field that has been typed in no longer follows its default value by itself.
+  if (old.matches("textarea, input:not([type=checkbox], [type=hidden], [type=password])")) old.value = old.defaultValue;
 }
 
 function morphChildren(old, fresh) {
   const keys = new Set([...fresh.childNodes].map(keyOf));
-  for (const child of [...old.children]) if (keyOf(child) && !keys.has(keyOf(child))) child.remove();
+  for (const child of [...old.children]) if (keyOf(child) && !keys.has(keyOf(child))) discard(child);
   const keyed = new Map([...old.children].filter(keyOf).map((child) => [keyOf(child), child]));
   let at = old.firstChild;
-  const dropUntil = (isWanted) => { while (at && !isWanted(at)) { const next = at.nextSibling; at.remove(); at = next; } };
+  const dropUntil = (isWanted) => { while (at && !isWanted(at)) { const next = at.nextSibling; discard(at); at = next; } };
   for (const child of [...fresh.childNodes]) {
     const same = keyOf(child) ? keyed.get(keyOf(child)) : findCounterpart(at, child);
     keyed.delete(keyOf(child));
@@ -79,7 +83,15 @@ function updateRowsInPlace(old, fresh) {
   for (const row of old.children) {
     const now = keyOf(row) ? rows.get(keyOf(row)) : others.shift();
     if (now?.nodeName === row.nodeName) morph(row, now.cloneNode(true));
+    else if (keyOf(row)) markGone(row);
+    rows.delete(keyOf(row));
   }
+  if ([...rows.keys()].some(Boolean)) isHoldingOldRows = true;
+}
+
+function markGone(row) {
+  row.classList.add("gone");
+  isHoldingOldRows = true;
 }
 
 function hasSelectedText(node) {
@@ -87,25 +99,26 @@ function hasSelectedText(node) {
   return !selection.isCollapsed && selection.containsNode(node, true);
 }
 
-const textFields = (form) => [...form.elements].filter((field) => isTextField(field) && !["hidden", "password"].includes(field.type));
-const isChanged = (field) => field.matches("select") ? field.selectedIndex !== Math.max(0, [...field.options].findIndex((option) => option.defaultSelected)) : field.value !== field.defaultValue;
-const isEdited = (form) => textFields(form).some((field) => field === document.activeElement || isChanged(field));
+const isInUse = (field) => field === document.activeElement || isChanged(field);
+const isEdited = (form) => textFields(form).some(isInUse);
 
-/** Puts back what the user has typed into a form that the server has rejected. */
-function restoreDraft() {
-  let draft;
-  try {
-    draft = JSON.parse(sessionStorage.getItem(DRAFT_KEY));
-    sessionStorage.removeItem(DRAFT_KEY);
-  } catch (error) { return; }  // The browser blocks storage.
-  const form = draft && document.querySelector(".said.bad") && [...document.forms].find((each) => actionOf(each) === draft.action);
-  if (!form) return;
-  for (const field of textFields(form)) if (field.name in draft.values) field.value = draft.values[field.name];
-  const details = form.closest("details");
-  if (details) details.open = true;
+/** Shows the current value in each field that the user is not editing. The server compares a field with its `shown.` twin. */
+function updateIdleFields(form, fresh) {
+  for (const field of textFields(form)) {
+    const shown = form.elements[`shown.${field.name}`], now = fresh.elements[field.name];
+    if (shown && now && !isInUse(field)) shown.value = field.value = field.defaultValue = now.defaultValue;
+  }
 }
 
-const isTextField = (element) => element.matches("input:not([type=checkbox]),textarea,select");
+/** Removes a node that has left the page, unless the user has typed into one of its forms. */
+function discard(node) {
+  const forms = node.nodeType === 1 ? [node, ...node.querySelectorAll("form")].filter((each) => each.matches("form[method=post]")) : [];
+  const edited = forms.filter((form) => textFields(form).some(isChanged));
+  if (!edited.length) return node.remove();
+  for (const form of edited.filter((each) => !each.querySelector(".withdrawn")))
+    form.insertAdjacentHTML("afterbegin", '<p class="notice later withdrawn" role="status">The page no longer offers this form, because the state has changed. Your text is kept so that you can copy it.</p>');
+}
+
 const taskCheckboxes = (root = document) => [...root.querySelectorAll("input[form=selection]")];
 const hasSelectedTasks = (root) => taskCheckboxes(root).some((checkbox) => checkbox.checked);
 
@@ -178,6 +191,7 @@ async function refresh() {
   // Each failure doubles the pause, so that open tabs cannot occupy a server whose broker does not respond.
   pauseMs = Math.max(EVERY_MS, Math.min(2 * pauseMs, BACKOFF_MS_MAX));
   const startedAt = Date.now();
+  let isUpdated = false;
   try {
     // A lost session can redirect to a sign-in page on another host, which a script may not fetch.
     const response = await fetch(location.href, {headers: {"X-Refresh": "1"}, redirect: "manual", signal: AbortSignal.timeout(STALE_MS)});
@@ -193,7 +207,8 @@ async function refresh() {
     addCopyButtons(page);
     const notice = document.querySelector("main > .said");
     if (notice && (notice.matches(".bad") || performance.now() < NOTICE_MS)) page.querySelector("main").prepend(notice.cloneNode(true));
-    for (const selector of ["main", ".seen"]) {
+    isHoldingOldRows = false;
+    for (const selector of ["main", ".seen", "#unreachable .other-nodes"]) {
       const old = document.querySelector(selector), fresh = page.querySelector(selector);
       if (old && fresh) morph(old, document.importNode(fresh, true));
     }
@@ -204,24 +219,34 @@ async function refresh() {
     const icon = (root) => root.querySelector("link[rel=icon]");
     if (icon(document).getAttribute("href") !== icon(page).getAttribute("href")) icon(document).href = icon(page).getAttribute("href");
     lastRefreshAt = Date.now();
-  } catch (error) { /* The header shows how old the page is. */ }
+    isUpdated = true;
+  } catch (error) { /* `showAge` reports it. */ } finally {
+    hasRefreshFailed = !isUpdated;
+    showAge();
+  }
 }
 
 function showAge() {
   const seconds = Math.round((Date.now() - lastRefreshAt) / 1000);
   const isOld = IS_LIVE && Date.now() - lastRefreshAt > STALE_MS;
   for (const part of document.querySelectorAll("[data-age]")) {
-    part.textContent = seconds < 3 ? "just now" : `${seconds} s ago`;
+    part.textContent = (seconds < 3 ? "just now" : `${seconds} s ago`) + (isHoldingOldRows ? ", except for held rows" : "");
     part.closest(".seen").classList.toggle("old", isOld);
   }
   document.body.classList.toggle("stale", isOld);
+  const notice = document.getElementById("unreachable"), isUnreachable = isOld && hasRefreshFailed;
+  if (isUnreachable && notice.hidden) {
+    notice.querySelector("time").textContent = new Date(lastRefreshAt).toLocaleTimeString([], {hourCycle: "h23"});
+    document.title = "Not current · tq";
+  }
+  notice.hidden = !isUnreachable;
+  document.getElementById("held").hidden = !isHoldingOldRows || isUnreachable;
 }
 
 document.documentElement.classList.add("has-script");
 localize(document);
 showSelection();
 addCopyButtons(document);
-restoreDraft();
 for (const link of document.querySelectorAll("nav [aria-current]")) reveal(link, "nav");
 reveal(document.querySelector(".node.cause"), ".graph");
 (async () => {
@@ -237,10 +262,6 @@ document.addEventListener("submit", (event) => {
   const question = event.submitter?.dataset.confirm ?? event.target.dataset.confirm;
   if (question && !confirm(question)) event.preventDefault();
   else isSubmitting = true;
-  const edited = textFields(event.target).filter(isChanged).map(({name, value}) => [name, value]);
-  try {
-    sessionStorage.setItem(DRAFT_KEY, JSON.stringify({action: actionOf(event.target), values: Object.fromEntries(edited)}));
-  } catch (error) { /* The browser's Back button still has a draft that is too large to store. */ }
   // The offset is that of the entered date, which can be on the other side of a change of the clocks.
   const {due, utc_offset: offset} = event.target.elements;
   if (offset && due?.value) offset.value = -new Date(due.value).getTimezoneOffset();

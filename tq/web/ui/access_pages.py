@@ -72,5 +72,11 @@ async def show_audit_log(page: PageRequest) -> Response:
     skip = get_int_parameter(page.request, "skip")
     end = skip + ROWS_SHOWN
     changes = await page.context.client.audit(limit=end + 1)
-    # An older page would shift with every new entry, and each refresh would read all newer ones.
-    return page.render("audit.html", changes=changes[skip:end], next=len(changes) > end and end, is_live=not skip)
+    return page.render(
+        "audit.html",
+        changes=changes[skip:end],
+        total=len(changes),
+        previous=max(0, min(skip, len(changes)) - ROWS_SHOWN) if skip else None,
+        next=len(changes) > end and end,
+        is_live=not skip,  # An older page would shift with every new entry, and each refresh would read all newer ones.
+    )

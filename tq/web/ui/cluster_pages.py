@@ -105,7 +105,7 @@ async def show_queues(page: PageRequest) -> Response:
 
 
 async def show_queue(page: PageRequest) -> Response:
-    """Render a queue's page, with its activity, settings and problems. An unknown queue is shown as empty."""
+    """Render a queue's page, with its activity, settings and problems. An unknown queue can get settings too."""
     request, client = page.request, page.context.client
     name = get_path_name(request)
     is_day = activity.needs_day_history(request.query_params)
@@ -121,6 +121,7 @@ async def show_queue(page: PageRequest) -> Response:
     return page.render(
         "queue.html",
         queue=queue,
+        is_unknown=existing is None and not own_workers,
         workers=workers,
         activity=activity.build_activity(request.query_params, history and _filter_marks(history, status, name)),
         defaults=_get_queue_defaults(status),

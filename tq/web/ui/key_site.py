@@ -23,10 +23,14 @@ from tq.web.ui.site import (
     Site,
     check_no_secret,
     get_masked_path,
+    is_automatic_refresh,
     sanitize_redirect,
 )
 
 SIGN_OUT_TIMEOUT_S: Final = 5
+SESSION_ENDED: Final = (
+    "Your session has ended, because it expired, you signed out, or its API key expired or was revoked. Sign in again."
+)
 NOT_ENDED: Final = (
     "This browser is signed out, but the brokers did not confirm the end of its session. A copy of its cookie may work "
     "for up to 12 hours, unless you rotate your API key with `--keep 0`."
@@ -39,6 +43,7 @@ class KeySite(Site):
     def __init__(self, api: HttpApi, renderer: Renderer, clock: Clock) -> None:
         super().__init__(ROUTES, renderer, clock)
         self._api = api
+        self._known_pages: dict[str, str] = {}
 
     def build_routes(self) -> list[Route]:
         return [
@@ -71,9 +76,13 @@ class KeySite(Site):
                 async with AsyncExitStack() as stack:
                     context = await self._api.open_context(stack, credential, request)
                     visitor = await context.client.who_am_i()
-                    return await handler(PageRequest(self, request, context, visitor, has_login))
+                    page = PageRequest(self, request, context, visitor, has_login)
+                    return await page.serve(handler, self._known_pages)
             except Unauthenticated:
-                return self.redirect(f"/login?{urlencode({'next': self._get_return_path(request)})}")
+                path = f"/login?{urlencode({'next': self._get_return_path(request)})}"
+                # The browser deletes an expired cookie, but only a page that was signed in refreshes or sends a form.
+                had_login = self.has_login(request) or is_automatic_refresh(request) or request.method == "POST"
+                return self.redirect_with_error(path, SESSION_ENDED) if had_login else self.redirect(path)
             except TqError as error:
                 return self.show_error(request, error, visitor=visitor)
 

@@ -23,11 +23,11 @@ from tq.web.ui.actions import (
 from tq.web.ui.cluster_pages import show_cluster, show_overview, show_queue, show_queues, show_schedules, show_workers
 from tq.web.ui.limit_pages import show_limit, show_limits
 from tq.web.ui.payload_forms import edit_payload, resubmit_task
+from tq.web.ui.search import search
 from tq.web.ui.site import PageRoute
 from tq.web.ui.task_pages import (
     download_log,
     list_completions,
-    search,
     show_durable_tasks,
     show_failures,
     show_group,

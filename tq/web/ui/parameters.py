@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Final
+from urllib.parse import urlencode
 
 from starlette.requests import Request
 
@@ -44,22 +45,25 @@ def convert_age_to_timestamp(page: PageRequest, within: str) -> str:
     return str(page.site.now_s() - age_s)
 
 
-def read_filters(request: Request) -> dict[str, str]:
-    """Return the last value of each query parameter that is not empty."""
-    return {name: value for name, text in request.query_params.multi_items() if (value := _trim(name, text))}
+def read_filters(request: Request) -> dict[str, list[str]]:
+    """Return the values of each query parameter that are not empty, as in ``state=dead&state=pending``."""
+    filters: dict[str, list[str]] = {}
+    for name, text in request.query_params.multi_items():
+        if value := _trim(name, text):
+            filters.setdefault(name, []).append(value)
+    return filters
+
+
+def to_query(parameters: Mapping[str, Sequence[str]]) -> str:
+    return urlencode(parameters, doseq=True)
+
+
+def strip_ellipsis(text: str) -> str:
+    """Remove the dots with which a page, or a user, has shortened an ID."""
+    return text.strip(".… ")
 
 
 def _trim(name: str, text: str) -> str:
+    if name in ("id_prefix", "id_suffix"):
+        return strip_ellipsis(text)
     return text if name == "payload" else text.strip()  # A space can matter in a search of the arguments.
-
-
-def expand_repeated_parameters(request: Request, parameters: Mapping[str, str]) -> dict[str, list[str]]:
-    """Convert ``parameters``, which has one value per name, to a list of values per name.
-
-    A query can repeat a parameter, as in ``state=dead&state=pending``, so the list is read from the request. A
-    parameter that the caller added, and that is not in the query, keeps its single value.
-    """
-    return {
-        name: [trimmed for text in request.query_params.getlist(name) if (trimmed := _trim(name, text))] or [value]
-        for name, value in parameters.items()
-    }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from hashlib import sha256
 from typing import Final
 
@@ -39,6 +40,8 @@ async def edit_payload(page: PageRequest) -> Response:
         return page.site.redirect_with_error(
             back, "The task was not changed, because someone else has edited its arguments. Compare them with yours."
         )
+    if "confirmed" not in form and (question := _ask_about_names(task, payload)):
+        return page.ask(f"{question} Its arguments cannot be changed once it has started. Save them?", form, back)
     try:
         await client.update(task.id, payload=payload)
     except InvalidState as error:
@@ -60,6 +63,8 @@ async def resubmit_task(page: PageRequest) -> Response:
         return page.site.redirect_with_error(
             f"/tasks/{original.id}", f"The task was not submitted, because {_describe(original, error)}."
         )
+    if "confirmed" not in form and (question := await _ask_about_rerun(page, original, payload)):
+        return page.ask(f"{question} Submit it?", form, f"/tasks/{original.id}")
     # The form's unique token makes a double click submit only one copy.
     form_token = form.get(FORM_TOKEN_FIELD, [""])[0]
     client = deduplicate_form(page.context.client, form_token, "again", {"id": original.id, "payload": payload})
@@ -71,6 +76,47 @@ async def resubmit_task(page: PageRequest) -> Response:
     except (Conflict, InvalidState) as error:
         return page.site.redirect_with_error(f"/tasks/{original.id}", capitalize_first(error.message))
     return page.site.redirect_with_flash(f"/tasks/{submitted.id}", RESUBMITTED)
+
+
+async def _ask_about_rerun(page: PageRequest, original: TaskInfo, payload: bytes) -> str:
+    """Return what the user should know before a task runs again, or an empty string."""
+    cautions = []
+    if (await page.context.client.steps(original.id)).steps:
+        cautions.append("The new task runs all steps again. Their effects, such as a payment, will be repeated.")
+    if not original.depends_on:
+        cautions.append(_ask_about_names(original, payload))
+    elif (payload != original.payload or not original.ended) and _list_names(payload) <= _list_names(original.payload):
+        cautions.append("The new task receives no results from other tasks, and fails if it needs them as arguments.")
+    return " ".join(filter(None, cautions))
+
+
+def _ask_about_names(task: TaskInfo, payload: bytes) -> str:
+    """Return a warning if an edit has replaced an argument's name. Only a worker knows the function's parameters."""
+    old, new = _list_names(task.payload), _list_names(payload)
+    if task.celery is not None or not (old - new and new - old):
+        return ""
+    added, removed = (", ".join(sorted(names)) for names in (new - old, old - new))
+    return f"The task would have the argument {added} instead of {removed}, and fails if that is misspelled."
+
+
+def _list_names(payload: bytes | None) -> set[str]:
+    return set(value) if isinstance(value := _parse_or_none(payload or b""), dict) else set()
+
+
+def _parse_or_none(text: str | bytes) -> object:
+    with suppress(ValueError, RecursionError):
+        return json.loads(text)
+    return None
+
+
+def _check_json(original: TaskInfo, text: str) -> None:
+    """Raise ValueError if an edit has broken a JSON payload. The CLI and other languages often declare no type."""
+    media_type = (original.content_type or CONTENT_TYPE_DEFAULT).partition(";")[0].strip().lower()
+    old = _parse_or_none(original.payload or b"")
+    looks_like_json = isinstance(old, dict | list) if original.payload else text.lstrip().startswith(("{", "["))
+    is_json = media_type == JSON or (media_type == CONTENT_TYPE_DEFAULT and looks_like_json)
+    if is_json and not isinstance(json.loads(text), dict) and isinstance(old, dict):
+        raise ValueError("it must be an object with the names and values of the arguments")
 
 
 def _describe(task: TaskInfo, error: Exception) -> str:
@@ -128,8 +174,6 @@ def _read_edited_payload(original: TaskInfo, form: Mapping[str, Sequence[str]], 
     edited_text = form["payload"][0].replace("\r\n", "\n")  # Browsers submit all line endings as CRLF.
     if edited_text == LINE_END.sub("\n", original_text):
         return payload
-    if original.content_type == JSON:
-        # Parse the text only to validate it.
-        json.loads(edited_text)
+    _check_json(original, edited_text)
     line_end = next(iter(LINE_END.findall(original_text)), "\n")
     return edited_text.replace("\n", line_end).encode()

@@ -34,16 +34,27 @@ class Field:
 
     Attributes:
         choices: The allowed values, each encoded as JSON.
-        is_optional: The input may be empty. It then becomes null if ``is_nullable`` is set, and is omitted otherwise.
+        is_required: The result must have this property. Otherwise an empty input omits it, so that it gets its default.
+        is_nullable: The value may be null. An empty input means that only if the property is required.
     """
 
     name: str
     label: str
     kind: FieldKind
     choices: Sequence[str] = ()
-    is_optional: bool = False
+    is_required: bool = True
     is_nullable: bool = False
     schema: Schema = attrs.field(factory=dict, eq=False)
+
+    @property
+    def is_optional(self) -> bool:
+        """Whether the input may be empty."""
+        return self.is_nullable or not self.is_required
+
+    @property
+    def null_name(self) -> str:
+        """The name of the checkbox that replaces a default with null."""
+        return f"null.{self.name}"
 
     def parse(self, text: str) -> Any:
         """Convert the submitted text to a JSON value. Raises InvalidRequest if it does not match the field's kind."""
@@ -175,8 +186,7 @@ def _build_field(name: str, label: str, schema: Any, *, is_required: bool) -> Fi
         if encoded_choices
         else _KINDS_BY_SCHEMA.get((str(schema.get("type")), str(schema.get("format", ""))), "json")
     )
-    is_optional = not is_required or is_nullable
-    return Field(name, label, kind, encoded_choices, is_optional=is_optional, is_nullable=is_nullable, schema=schema)
+    return Field(name, label, kind, encoded_choices, is_required=is_required, is_nullable=is_nullable, schema=schema)
 
 
 _KINDS_BY_SCHEMA: Final[dict[tuple[str, str], FieldKind]] = {
@@ -199,8 +209,10 @@ def parse_form(fields: Sequence[Field], form: Mapping[str, Sequence[str]]) -> An
     values: dict[str, Any] = {}
     for field in fields:
         text = form.get(field.name, [""])[0].replace("\r\n", "\n")
+        if text and field.null_name in form:
+            raise InvalidRequest(f'{field.label} has both a value and "No value". Clear one of them')
         if text == "" and field.is_optional:
-            if field.is_nullable:
+            if field.is_required or (field.is_nullable and field.null_name in form):
                 values[field.label] = None
         elif text == "" and field.kind != "text":
             raise InvalidRequest(

@@ -10,7 +10,7 @@ from tq.errors import InvalidRequest
 from tq.util.units import describe_ambiguity, parse_seconds
 from tq.web.api.queues import SETTINGS
 
-_DURATION: Final = "seconds, or a duration such as 7d"
+_DURATION: Final = "a duration such as 30s, 12h or 7d"
 LIMIT_FIELDS: Final = (
     ("concurrency", "Concurrency limit", "running tasks, across all workers"),
     ("rate", "Rate limit", "task starts, such as 100/s"),

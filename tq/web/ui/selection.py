@@ -16,6 +16,7 @@ from tq.model.enums import NO_PARTS
 from tq.util.quantities import pluralize
 from tq.web.api import tasks
 from tq.web.overview import gather
+from tq.web.ui.previews import add_details
 
 SELECTED_MAX: Final = 100
 """The most tasks in one selection. Their IDs are part of the confirmation page's URL, whose length proxies limit."""
@@ -54,7 +55,7 @@ CANCEL: Final = SelectionAction(
     "cancelled",
     "cancel_task",
     ("pending", "running", "scheduled", "waiting"),
-    "Running tasks will be asked to stop. All other tasks will be cancelled immediately.",
+    "Running tasks will be asked to stop, and durable tasks will clean up. All others will be cancelled immediately.",
 )
 ACTIONS: Final = {action.name: action for action in (RETRY, CANCEL)}
 
@@ -101,6 +102,7 @@ async def load_preview(client: AsyncClient, action: SelectionAction, ids: Sequen
             return None
 
     found = [task for task in await gather(*[partial(fetch, id) for id in ids]) if task is not None]
+    found = await add_details(client, found)
     return Preview(
         eligible=[task for task in found if task.state in action.states],
         ineligible=[task for task in found if task.state not in action.states],

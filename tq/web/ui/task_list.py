@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
-from urllib.parse import urlencode
 
 import attrs
 
@@ -12,6 +11,7 @@ from tq.client.async_client import AsyncClient
 from tq.client.models import QueueInfo
 from tq.model.enums import Feature
 from tq.web.overview import LEADER_TIMEOUT_S, fetch_or_none, gather
+from tq.web.ui.parameters import to_query
 
 STATES_SHOWN: Final = (
     "pending",
@@ -41,7 +41,7 @@ class StateFilter:
 
 
 def build_state_filters(
-    parameters: Mapping[str, str], selected: Sequence[str], queues: Sequence[QueueInfo] | None
+    parameters: Mapping[str, Sequence[str]], queues: Sequence[QueueInfo] | None
 ) -> list[StateFilter]:
     """Return a link for all states and one for each state. Each link keeps the list's other ``parameters``.
 
@@ -50,14 +50,15 @@ def build_state_filters(
     """
     counts: dict[str, int] = {}
     if queues is not None:
-        matching = [queue for queue in queues if parameters.get("queue", queue.name) == queue.name]
+        matching = [queue for queue in queues if queue.name in parameters.get("queue", [queue.name])]
         counts = {state: sum(_count_tasks(queue, state) for queue in matching) for state in STATES_SHOWN}
         counts["all"] = sum(counts.values())
     others = {name: value for name, value in parameters.items() if name != "state"}
+    selected = parameters.get("state", ())
     return [
-        StateFilter("all", urlencode(others), not any(selected), counts.get("all")),
+        StateFilter("all", to_query(others), not selected, counts.get("all")),
         *[
-            StateFilter(state, urlencode({"state": state, **others}), state in selected, counts.get(state))
+            StateFilter(state, to_query({"state": [state], **others}), state in selected, counts.get(state))
             for state in STATES_SHOWN
         ],
     ]
@@ -68,7 +69,7 @@ def _count_tasks(queue: QueueInfo, state: str) -> int:
     return queue.pending_total if state == "pending" else int(getattr(queue, state))
 
 
-def are_counts_exact(parameters: Mapping[str, str]) -> bool:
+def are_counts_exact(parameters: Mapping[str, object]) -> bool:
     """Return whether the state counts respect all the filters in ``parameters``."""
     return all(name in COUNTED_PARAMETERS for name in parameters)
 

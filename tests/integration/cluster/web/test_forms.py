@@ -24,7 +24,7 @@ from tq.web.ui.actions import BULK_ACTIONS
 from tq.web.ui.pages import ROUTES
 from tq.web.ui.render import ASSETS_DIR, Renderer
 
-FORM_NAMES = re.compile(r"""action="(?:\{\{ root }})?/(?:do/|(?!do/))(\w+)|action_button\('(\w+)""")
+FORM_NAMES = re.compile(r"""action="(?:\{\{ root }})?/(?:do/|(?!do/))(\w+)|(?:action_button|pause_form)\('(\w+)""")
 """Finds the operation or the first path segment of each form, in a template or a page."""
 
 
@@ -173,7 +173,7 @@ def durable_task(visit: Visit) -> None:
     visit.press("Send signal")
     assert visit.list_states() == ["pending"]
     visit.press("Cancel", asks=True)
-    visit.press("Run again from here")
+    visit.press("Run again from here", asks=True)
     assert sorted(visit.list_states()) == ["cancelled", "pending"]
 
 
@@ -264,6 +264,20 @@ def schedule(visit: Visit) -> None:
         visit.press(label, within=visit.row)
         assert bool(visit.web.request("GET", path).json["paused"]) == (label == "Pause")
     assert visit.list_states() == ["pending"]
+
+
+@covers("run_cron", "remove_cron")
+def retired_schedule(visit: Visit) -> None:
+    """Only a deploy retires a schedule, so the test renders a stored one as retired."""
+    visit.client.set_cron(visit.name, "@yearly", "t", queue=visit.name)
+    crons, path = [attrs.evolve(visit.client.get_cron(visit.name), retired_at=1.0)], "/crons"
+    unused = dict.fromkeys(("severity", "source", "has_nav", "has_login", "flash", "name", "after", "next", "is_live"))
+    html = Renderer(RealClock()).render("crons.html", crons=crons, can=bool, current_path=path, form_token="", **unused)
+    for label in ("Run now", "Remove"):
+        visit.page.route(f"**{path}", lambda route: route.fulfill(body=html, content_type="text/html"), times=1)
+        visit.open(path)
+        visit.press(label, asks=True)
+    assert (visit.list_states(), visit.name in [cron.name for cron in visit.client.crons()]) == (["pending"], False)
 
 
 @covers("drain_worker")

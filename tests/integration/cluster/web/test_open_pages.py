@@ -6,7 +6,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.integration.cluster.http import start_web_server
-from tests.integration.cluster.processes import start_all
+from tests.integration.cluster.processes import find_free_ports, start_all
 from tests.integration.cluster.replication.leadership import wait_for_leader
 from tests.integration.cluster.web.browser import launch_browser
 from tq import Client
@@ -63,6 +63,55 @@ def test_untouched_form_shows_another_operators_change(page, client, queue):
     page.goto(f"/queues/{queue}")
     client.set_queue(queue, max_length=500)
     expect(page.locator("[name=max_length]")).to_have_value("500", timeout=WAIT_MS)
+
+
+@pytest.mark.parametrize("other_edit", ["", "3"], ids=["idle form", "edited form"])
+def test_field_that_was_typed_in_and_restored_is_no_edit(page, client, queue, other_edit):
+    client.set_queue(queue, finished_keep=7 * 86_400)
+    page.goto(f"/queues/{queue}")
+    for key in ("End", "0", "Backspace"):
+        page.press("[name=finished_keep]", key)
+    page.fill("[name=max_length]", other_edit)
+    page.locator("h1").click()
+    client.set_queue(queue, finished_keep=30 * 86_400)
+    expect(page.locator("[name=finished_keep]")).to_have_value("30d", timeout=WAIT_MS)
+    page.fill("[name=concurrency]", "4")
+    page.get_by_role("button", name="Save").click()
+    expect(page.locator(".said:not(.bad)")).to_be_visible(timeout=WAIT_MS)
+    assert (settings_of(client, queue).concurrency, settings_of(client, queue).finished_keep) == (4, 30 * 86_400)
+
+
+def test_table_under_the_pointer_says_that_its_rows_are_held(page, client, queue):
+    ids = [client.submit("job", queue=queue).id for _ in range(3)]
+    page.goto(f"/tasks?queue={queue}&state=pending")
+    page.locator(f"[data-key='{ids[0]}']").hover()
+    client.cancel(ids[1])
+    new = client.submit("job", queue=queue).id
+    expect(page.locator(".gone")).to_have_attribute("data-key", ids[1], timeout=WAIT_MS)
+    expect(page.locator("#held")).to_be_visible()
+    expect(page.locator(".seen")).to_contain_text("held")
+    page.locator("h1").hover()
+    expect(page.locator(f"[data-key='{new}']")).to_be_visible(timeout=WAIT_MS)
+    expect(page.locator(".gone, #held:visible")).to_have_count(0)
+
+
+def test_typed_text_survives_a_question_a_reload_and_the_start_of_the_task(page, client, queue):
+    id = client.submit("job", b"1", queue=queue, content_type="application/json", delay=3_600).id
+    page.goto(f"/tasks/{id}")
+    for section, field, text in (".edit", "textarea", "22"), (".update", "[name=due]", "2020-01-01T00:00"):
+        page.locator(f"{section} summary").click()
+        page.fill(f"{section} {field}", text)
+    page.get_by_role("button", name="Update").click()
+    page.get_by_role("link", name="Back").click()
+    expect(page.locator("[name=due]")).to_have_value("2020-01-01T00:00")
+    page.reload()
+    page.get_by_role("button", name="Update").click()
+    page.get_by_role("button", name="Update and run now").click()
+    expect(page.locator("[name=due]")).to_have_value("")
+    with client.register_worker(["job"], [queue]) as session:
+        session.claim(1, wait=30)
+        expect(page.locator(".edit .withdrawn")).to_be_visible(timeout=WAIT_MS)
+    expect(page.locator(".edit textarea")).to_have_value("22")
 
 
 def test_rejected_form_keeps_its_input(page, client, queue):
@@ -157,9 +206,44 @@ def test_cluster_page_follows_a_failover_and_the_loss_of_quorum(browser, sandbox
     survivor, other = [node for node in nodes if node is not leader]
     page = browser.new_page(base_url=f"http://{start_web_server(sandbox, survivor).address}")
     page.goto("/cluster")
+    with Client(survivor.address) as client:
+        id = client.submit("job").id
+    task_page = browser.new_page()
+    task_page.goto(page.url.replace("/cluster", f"/tasks/{id}"))
     expect(page.locator("h1")).to_contain_text("Healthy", timeout=WAIT_MS)
     leader.kill()
     expect(page.locator("h1")).to_contain_text("Degraded", timeout=WAIT_MS)
+    with Client(survivor.address) as client:
+        client.cancel(id)
+    expect(task_page.locator(".why.cancelled")).to_be_visible(timeout=WAIT_MS)
+    expect(task_page.get_by_role("button", name="Retry")).to_be_visible(timeout=WAIT_MS)
+    expect(task_page.locator(".outage")).to_have_count(0)
     other.kill()
     expect(page.locator("h1")).to_contain_text(re.compile("unavailable", re.IGNORECASE), timeout=WAIT_MS)
+    expect(task_page.locator(".outage")).to_contain_text("no quorum", timeout=WAIT_MS)
+    expect(task_page.get_by_role("button", name="Retry")).to_be_hidden()
+    page.close()
+    task_page.close()
+
+
+def test_page_whose_node_is_killed_withdraws_its_verdict(browser, sandbox):
+    nodes = sandbox.brokers(3, {"cluster": {"profile": "fast"}, "limits": {"disk_free_min_bytes": 0}})
+    urls = {}
+    for node, port in zip(nodes, find_free_ports(3), strict=True):
+        config = sandbox.folder / f"{node.name}.toml"
+        config.write_text(config.read_text().replace('listen = ""', f'listen = "127.0.0.1:{port}"'))
+        urls[node] = f"http://127.0.0.1:{port}"
+    start_all(nodes)
+    leader = wait_for_leader(nodes)
+    page = browser.new_page()
+    page.goto(f"{urls.pop(leader)}/cluster", timeout=WAIT_MS)
+    expect(page.locator("h1")).to_contain_text("Healthy", timeout=WAIT_MS)
+    leader.kill()
+    expect(page.locator("#unreachable")).to_be_visible(timeout=WAIT_MS)
+    expect(page.locator("h1:visible, main button:visible")).to_have_count(0)
+    assert {link.get_attribute("href") for link in page.locator("#unreachable a").all()} == set(urls.values())
+    leader.start_ready()
+    page.evaluate("refresh()")
+    expect(page.locator("h1")).to_be_visible(timeout=WAIT_MS)
+    expect(page.locator("#unreachable")).to_be_hidden()
     page.close()

@@ -2,11 +2,13 @@
 
 import http.client
 import ssl
+from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlencode
 
 import pytest
 from playwright.sync_api import expect
 
+from cluster.tcp_proxy import TcpProxy
 from tests.integration.cluster.http import WebServer
 from tests.integration.cluster.processes import eventually, find_free_ports, start_all
 from tests.integration.cluster.web.browser import launch_browser
@@ -23,7 +25,7 @@ SECRET = "the-secret-with-which-these-nodes-sign-logins"
 class Cluster:
     """Nodes that require API keys, and one web process that has all their addresses."""
 
-    def __init__(self, sandbox, size):
+    def __init__(self, sandbox, size, route=None):
         self.key = api_keys.new(RealRandom())
         file = sandbox.folder / "admin.key"
         file.write_text(self.key.text)
@@ -32,7 +34,8 @@ class Cluster:
         secret.write_text(SECRET)
         secret.chmod(0o600)
         config = {"auth": {"required": True, "admin_key_file": str(file)}, "limits": {"disk_free_min_bytes": 0}}
-        self.nodes = sandbox.brokers(size, config | {"cluster": {"profile": "fast", "secret_file": str(secret)}})
+        config["cluster"] = {"profile": "fast", "secret_file": str(secret)}
+        self.nodes = sandbox.brokers(size, config, route)
         start_all(self.nodes)
         self.web = WebServer(sandbox, ",".join(node.address for node in self.nodes))
         self.web.start()
@@ -158,3 +161,28 @@ def test_session_outlasts_a_node_and_signing_out_reports_a_lost_quorum(sandbox):
     warning, deletion = connection.getresponse().headers.get_all("set-cookie")
     connection.close()
     assert (warning.startswith("tq_said=%21"), "Max-Age=0" in deletion) == (True, True)
+
+
+def test_key_that_is_revoked_during_a_partition_changes_nothing(sandbox, browser):
+    with TcpProxy() as proxy:
+        cluster = Cluster(sandbox, 3, proxy.add)
+        isolated, *others = cluster.nodes
+        (web := WebServer(sandbox, isolated.address)).start()
+        with Client([node.address for node in others], api_key=cluster.key.text) as admin:
+            key, id = admin.create_key("ana", "operator").key, admin.submit("job").id
+            page = browser.new_page()
+            page.goto(f"http://{web.address}/tasks/{id}")
+            page.fill("[name=key]", key)
+            page.get_by_role("button", name="Sign in").click()
+            expect(page.get_by_role("button", name="Cancel")).to_be_visible(timeout=WAIT_MS)
+            proxy.isolate(isolated.name)
+            admin.revoke_key("ana")
+            expect(page.locator(".outage")).to_be_visible(timeout=WAIT_MS)
+            expect(page.get_by_role("button", name="Cancel")).to_be_hidden()
+            with ThreadPoolExecutor(1) as pool:
+                cancelling = pool.submit(web.request, "POST", f"/tasks/{id}/cancel", Authorization=f"Bearer {key}")
+                proxy.rejoin(isolated.name)
+                assert cancelling.result().status in (401, 503)
+            expect(page.locator(".said.bad")).to_contain_text("revoked", timeout=WAIT_MS)
+            assert ("/login" in page.url, admin.get(id).state) == (True, "pending")
+            page.close()

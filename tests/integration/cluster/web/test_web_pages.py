@@ -236,6 +236,7 @@ def test_steps_are_shown_with_their_outcomes(page: Page, web: WebServer, queue: 
     assert web.request("GET", f"/tasks/{id}?wait=20").json["state"] == "cancelled"
     page.goto(f"/tasks/{id}")
     assert page.evaluate("document.documentElement.scrollWidth") <= width
+    page.once("dialog", lambda dialog: dialog.accept())
     page.get_by_role("button", name="Run again from here").nth(3).click()
     assert "new task" in page.inner_text("main .said")
     assert [text.split()[0] for text in step_rows.all_inner_texts()] == ["charge", long, "allowed"]
@@ -436,7 +437,7 @@ def test_queue_is_paused_and_resumed(page: Page, web: WebServer, queue: str) -> 
     page.goto(f"/queues/{queue}")
     page.get_by_role("button", name="Resume").click()
     assert web.request("GET", f"/queues/{queue}").json["settings"]["paused"] is None
-    expect(page.get_by_label("Keep dead tasks for")).to_have_attribute("placeholder", str(30 * 86_400))
+    expect(page.get_by_label("Keep dead tasks for")).to_have_attribute("placeholder", "30d")
     for label, value in (("Keep dead tasks for", "1234567"), ("Maximum length", "7")):
         page.get_by_label(label).fill(value)
         page.get_by_role("button", name="Save").click()

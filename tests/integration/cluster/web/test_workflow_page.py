@@ -44,7 +44,7 @@ def read_columns(page: Page) -> list[int]:
 
 
 def read_gaps(page: Page) -> Any:
-    return page.locator(".notice").evaluate_all("all => all.map(notice => notice.dataset.key)")
+    return page.locator("main .notice").evaluate_all("all => all.map(notice => notice.dataset.key)")
 
 
 @pytest.mark.parametrize("node", [None, ".cause", ".skipped"])

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
+from pydantic import BaseModel, Field
 
 from tq.client.models import TaskInfo
 from tq.errors import InvalidRequest
 from tq.model.enums import PROMISE_SCHEMA_HEADER
+from tq.serialization.json_schema import build_schema
 from tq.web.ui.promise_form import build_fields, get_result_schema, parse_form
 
 TEXT = {"type": "string"}
@@ -100,3 +103,22 @@ def test_any_schema_header_yields_a_form(header: str | None) -> None:
     headers = {} if header is None else {PROMISE_SCHEMA_HEADER: header}
     fields = build_fields(get_result_schema(TaskInfo("1", "allowed", "q", "waiting", 150, headers=headers)))
     assert json.dumps(parse_form(fields, {field.name: ["{}"] for field in fields})) is not None
+
+
+@dataclass
+class Limits:
+    owner: str | None
+    cap: int | None = 100
+
+
+class AliasedLimits(BaseModel):
+    name: str | None = Field(alias="owner")
+    cap: int | None = 100
+
+
+@pytest.mark.parametrize("hint", [Limits, AliasedLimits])
+@pytest.mark.parametrize(
+    ("form", "cap"), [({}, {}), ({"answer.cap": ["5"]}, {"cap": 5}), ({"null.answer.cap": ["on"]}, {"cap": None})]
+)
+def test_empty_field_takes_its_default(hint: Any, form: dict[str, list[str]], cap: dict[str, Any]) -> None:
+    assert parse_form(build_fields(build_schema(hint)), form) == {"owner": None, **cap}
