@@ -187,6 +187,8 @@ class Crons:
         if not isinstance(command, c.CronTick):
             cron["missed"] += command.missed
             return "moved"
+        if self.pools.has_twin_run(command.name, command.time):
+            return "moved"
         overlap = cron["plan"]["overlap"]
         behind = [] if overlap == "allow" else self.unfinished_runs(cron)
         started = [id for id in behind if not self.is_queued(id)]
@@ -226,6 +228,7 @@ class Crons:
                 self.declaration_order[name, text] = self.declaration_count  # type: ignore[index]
         before, self.declarations[command.session] = self.declarations.get(command.session, {}), declared
         self._activate_newest(before, may_create=False)
+        self.pools.revive(command.session)
         self._activate_newest(declared, may_create=True)
         self.pools.on_declared(command.session)
         return answers

@@ -2,31 +2,40 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
+from tq.errors import SessionLost
 from tq.model.enums import FEATURES, Feature
 from tq.model.task_spec import parse
+from tq.statemachine import commands as c
 
 if TYPE_CHECKING:
     from tests.simulation.statemachine.model import Model
 
-Code = tuple[frozenset[str], frozenset[str], frozenset[str]]  # Task types, queues and schedule names
 
+class Code(NamedTuple):
+    app: str
+    types: frozenset[str]
+    queues: frozenset[str]
+    names: frozenset[str]
 
-@dataclass
-class Pool:
-    names: set[str] = field(default_factory=set)
-    since: int = 0
-    neighbours: set[Code] = field(default_factory=set)
+    def is_same_app(self, other: Code) -> bool:
+        return len({self.app, other.app} - {""}) < 2 and bool(self.types & other.types)
 
 
 class Pools:
     def __init__(self, model: Model) -> None:
         self.model = model
-        self.pools: dict[Code, Pool] = {}
+        self.pools: dict[Code, set[str]] = {}  # The schedules that each pool's replacement would retire
         self.members: dict[bytes, Code] = {}
+        self.apps: dict[bytes, str] = {}
         self.with_manifest: set[bytes] = set()
+
+    def on_app(self, command: c.AppDeclare) -> SessionLost | None:
+        if command.session not in self.model.sessions:
+            return SessionLost("")
+        self.apps[command.session] = command.name
+        return None
 
     def on_manifest(self, id: bytes) -> None:
         self.with_manifest.add(id)
@@ -34,52 +43,60 @@ class Pools:
             self.on_declared(id)
 
     def on_declared(self, id: bytes) -> None:
-        session, names = self.model.sessions[id], frozenset(self.model.crons.declarations.get(id, ()))
-        code = frozenset(session.types) - FEATURES, frozenset(session.queues), names
+        code = self._code_of(id)
         if id not in self.with_manifest:
-            for pool in self.pools.values():
-                pool.names -= names
+            for names in self.pools.values():
+                names -= code.names
             self._forget_unneeded()
         elif (previous := self.members.get(id)) != code:
-            pool, is_first = self.pools.setdefault(code, Pool()), code not in self.members.values()
-            pool.names, pool.since, self.members[id] = set(names), self.model.time if is_first else pool.since, code
+            is_first = code not in self.members.values()
+            self.pools[code], self.members[id] = set(code.names), code
             self._on_left(previous)
             if is_first:
                 self._retire()
 
     def on_session_end(self, id: bytes) -> None:
         self.with_manifest.discard(id)
+        self.apps.pop(id, None)
         self._on_left(self.members.pop(id, None))
 
+    def revive(self, id: bytes) -> None:
+        code, crons = self._code_of(id), self.model.crons.crons
+        rivals = self._rivals({code: set(code.names)})
+        for cron in [crons[name] for name in code.names & crons.keys() if id in self.with_manifest]:
+            is_done = cron["next"] is not None and any((each["last_ms"] or 0) >= cron["next"] for each in rivals)
+            if cron["retired"] is not None and is_done and not cron["paused"]:
+                cron["missed"] += 1
+            else:
+                cron["retired"] = None
+
+    def has_twin_run(self, name: str, time: int) -> bool:
+        cron = self.model.crons.crons[name]
+        rivals = self._rivals({code: names for code, names in self.pools.items() if name in names})
+        return not cron["by_hand"] and any((each["plan"], each["last_ms"]) == (cron["plan"], time) for each in rivals)
+
+    def _code_of(self, id: bytes) -> Code:
+        session, names = self.model.sessions[id], frozenset(self.model.crons.declarations.get(id, ()))
+        return Code(self.apps.get(id, ""), frozenset(session.types) - FEATURES, frozenset(session.queues), names)
+
+    def _rivals(self, own: dict[Code, set[str]]) -> list[dict]:
+        names = {name for code, names in self.pools.items() if any(map(code.is_same_app, own)) for name in names}
+        return [cron for name, cron in self.model.crons.crons.items() if name in names.difference(*own.values())]
+
     def _on_left(self, code: Code | None) -> None:
-        if code is None or code in self.members.values():
-            return
-        pool, now = self.pools[code], self.model.time
-        for other_code in set(self.members.values()):
-            other = self.pools[other_code]
-            is_peer = abs(other.since - pool.since) < 30_000 and now - max(other.since, pool.since) > 300_000
-            if is_peer or other.since <= min(pool.since, now - 1):
-                pool.neighbours.add(other_code)
-            if is_peer and other.names:
-                other.neighbours.add(code)
-        self._retire()
+        if code is not None and code not in self.members.values():
+            self._retire()
 
     def _retire(self) -> None:
         crons, connected = self.model.crons.crons, set(self.members.values())
         declared = {name for names in self.model.crons.declarations.values() for name in names}
-        for (types, _queues, _names), pool in [item for item in self.pools.items() if item[0] not in connected]:
-            active = (pool.names & crons.keys()) - declared
-            tasks = {name: parse(crons[name]["plan"]["task"]) for name in active if self._is_from_code(name)}
-            others = types - {task.type for task in tasks.values()}
-            for name, task in tasks.items():
-                for code in connected:
-                    is_twin = any(
-                        crons[name]["plan"] == crons[each]["plan"] for each in self.pools[code].names & crons.keys()
-                    )
-                    has_code = task.queue in code[1] and (task.type in code[0] or (others and others <= code[0]))
-                    if has_code and (is_twin or code not in pool.neighbours):
-                        crons[name]["retired"] = self.model.time
-            pool.names = set(filter(self._is_from_code, tasks))
+        for old in self.pools.keys() - connected:
+            orphans = set(filter(self._is_from_code, (self.pools[old] & crons.keys()) - declared))
+            for name in orphans:
+                queues = {*old.queues, parse(crons[name]["plan"]["task"]).queue}
+                if any(new.is_same_app(old) and queues & new.queues for new in connected):
+                    crons[name]["retired"] = self.model.time
+            self.pools[old] = set(filter(self._is_from_code, orphans))
         self._forget_unneeded()
 
     def _is_from_code(self, name: str) -> bool:
@@ -87,4 +104,4 @@ class Pools:
         return not cron["by_hand"] and cron["retired"] is None
 
     def _forget_unneeded(self) -> None:
-        self.pools = {code: pool for code, pool in self.pools.items() if pool.names or code in self.members.values()}
+        self.pools = {code: names for code, names in self.pools.items() if names or code in self.members.values()}

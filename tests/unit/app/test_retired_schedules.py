@@ -2,8 +2,10 @@
 
 import asyncio
 import json
+import sys
 from contextlib import nullcontext
 from datetime import UTC, datetime
+from types import ModuleType
 
 import pytest
 import structlog
@@ -22,8 +24,8 @@ class Cluster:
     def __init__(self, broker):
         self.broker, self.runs = broker, []
 
-    def build(self, schedule, tasks=("bill", "mail"), expression="0 * * * *"):
-        app = App()
+    def build(self, schedule, tasks=("bill", "mail"), expression="0 * * * *", app_name=None):
+        app = App(name=app_name)
         for name in tasks:
             app.task(name=name)(lambda: self.runs.append(current().headers["tq-cron"]))
         if schedule is not None:
@@ -42,6 +44,9 @@ class Cluster:
 
     def list_retired(self):
         return [each.name for each in self.broker.client.crons() if each.retired_at is not None]
+
+    def list_findings(self):
+        return [row["state"] for row in self.tq("doctor")["findings"] if row["about"] == "schedule"]
 
     def tq(self, *arguments):
         return json.loads(run(nullcontext(self.broker.client), *arguments, "--output", "json").stdout)
@@ -108,10 +113,37 @@ def test_rollback_resumes_without_catching_up_and_keeps_the_pause(cluster, deplo
     assert cluster.runs_in(1) == ([] if is_paused else ["old"])
 
 
-def test_aborted_deploy_retires_the_new_name(cluster):
+@pytest.mark.parametrize("ending", ["stop", "kill"])
+@pytest.mark.parametrize("schedule", ["old", None], ids=["renamed", "added"])
+def test_aborted_deploy_retires_the_new_name(cluster, schedule, ending):
+    cluster.start(schedule, for_s=5)
+    getattr(cluster.start("new", for_s=600), ending)()
+    assert (cluster.runs_in(1), cluster.list_retired()) == ([schedule] if schedule else [], ["new"])
+
+
+def test_schedule_that_is_being_renamed_runs_once(cluster):
+    for schedule in ("old", "new"):
+        cluster.start(schedule)
+    assert len(cluster.runs_in(2)) == 2
+
+
+def test_equal_schedules_of_two_apps_both_run(cluster):
+    for schedule in ("shop", "blog"):
+        cluster.start(schedule, app_name=schedule)
+    assert cluster.runs_in(1) == ["blog", "shop"]
+
+
+def test_returning_schedule_catches_up(cluster):
+    cluster.start(None)
+    cluster.start("old").stop()
+    assert cluster.runs_in(1) == []
     cluster.start("old")
-    cluster.start("new").stop()
-    assert (cluster.runs_in(1), cluster.list_retired()) == (["old"], ["new"])
+    assert cluster.runs == ["old"]
+
+
+def test_schedule_of_a_renamed_app_fails_the_doctor(cluster):
+    replace(cluster, [cluster.start("old")], None, app_name="renamed")
+    assert (cluster.list_retired(), cluster.list_findings()) == ([], ["wrong"])
 
 
 def test_outage_retires_nothing(cluster):
@@ -124,18 +156,18 @@ def test_outage_retires_nothing(cluster):
 
 @pytest.mark.parametrize("start_order", [("other", "own"), ("own", "other")], ids=" ".join)
 @pytest.mark.parametrize("stop_order", [["own"], ["own", "other"], ["other", "own"]], ids=" ".join)
-def test_pool_that_ran_alongside_retires_nothing(cluster, start_order, stop_order):
-    workers = {pool: cluster.start("old" if pool == "own" else None, for_s=5) for pool in start_order}
+def test_pool_with_another_name_retires_nothing(cluster, start_order, stop_order):
+    workers = {pool: cluster.start("old" if pool == "own" else None, for_s=5, app_name=pool) for pool in start_order}
     cluster.broker.advance(600)
     for pool in stop_order:
         workers[pool].stop()
     if "other" in stop_order:
-        cluster.start(None)
+        cluster.start(None, app_name="other")
     assert cluster.runs_in(1) == ["old"]
 
 
 @pytest.mark.parametrize(
-    "code", [{"queues": ["elsewhere"]}, {"tasks": ["unrelated"]}, {"tasks": ["mail", "unrelated"]}], ids=str
+    "code", [{"queues": ["elsewhere"]}, {"tasks": ["unrelated"]}, {"tasks": ["mail"], "app_name": "other"}], ids=str
 )
 def test_other_queue_or_app_retires_nothing(cluster, code):
     replace(cluster, [cluster.start("old", tasks=["bill", "mail", "print"])], None, **code)
@@ -150,7 +182,7 @@ def test_synced_and_manual_schedules_stay(cluster, is_also_in_workers):
     with client.register_worker(app.handlers.types, app.queues) as session:
         session.declare_crons(app.crons)
     replace(cluster, [old], None)
-    assert cluster.runs_in(1) == ["manual", "synced"]
+    assert (cluster.runs_in(1), cluster.list_findings()) == (["manual", "synced"], [])
 
 
 def test_leader_logs_the_retirement():
@@ -164,15 +196,17 @@ def test_leader_logs_the_retirement():
 def test_retirement_is_shown_and_can_be_reverted(cluster):
     new = replace(cluster, [cluster.start("old")], None)
     assert "retired" in run(nullcontext(cluster.broker.client), "cron").stdout
-    assert [row["state"] for row in cluster.tq("doctor")["findings"] if row["about"] == "schedule"] == ["note"]
+    assert cluster.list_findings() == ["wrong"]
+    cluster.broker.advance(24 * HOUR)
+    assert cluster.list_findings() == ["note"]
 
     cluster.broker.client.resume_cron("old")
     replace(cluster, [new], None)
     assert cluster.runs_in(1) == ["old"]
 
 
-@pytest.mark.parametrize(("count", "note_count"), [(3, 3), (4, 1), (30, 1)])
-def test_doctor_reports_many_retired_schedules_in_one_note(cluster, count, note_count):
+@pytest.mark.parametrize("count", [3, 30])
+def test_doctor_reports_all_retired_schedules_in_one_finding(cluster, count):
     app = cluster.build(None)
     for number in range(count):
         app.cron("@yearly", name=f"old-{number}")(app.tasks["bill"])
@@ -180,7 +214,19 @@ def test_doctor_reports_many_retired_schedules_in_one_note(cluster, count, note_
     cluster.broker.advance(120)
     replace(cluster, [old], None)
     assert len(cluster.list_retired()) == count
-    assert [row["about"] for row in cluster.tq("doctor")["findings"]].count("schedule") == note_count
+    assert cluster.list_findings() == ["wrong"]
+
+
+@pytest.mark.parametrize(("app_name", "is_paused", "code"), [("shop", False, 0), ("shop", True, 1), ("blog", True, 0)])
+def test_replay_lists_the_schedules_that_the_code_drops(cluster, monkeypatch, app_name, is_paused, code):
+    cluster.start("old", app_name=app_name)
+    if is_paused:
+        cluster.broker.client.pause_cron("old")
+    monkeypatch.setitem(sys.modules, "next_release", module := ModuleType("next_release"))
+    module.app = cluster.build("new", app_name="shop")
+    result = run(nullcontext(cluster.broker.client), "replay", "next_release", "--output", "json")
+    dropped = [{"name": "old", "is_paused": is_paused}] if app_name == "shop" else []
+    assert (result.exit_code, json.loads(result.stdout)["dropped_schedules"]) == (code, dropped)
 
 
 @pytest.mark.parametrize(("overlap", "peak"), [("skip", 1), ("queue", 1), ("cancel", 1), ("allow", 2)])
