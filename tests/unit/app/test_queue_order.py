@@ -127,3 +127,42 @@ def test_backlogs_of_short_tasks_are_prefetched_in_turn():
         broker.run_until_done()
     assert len(service.claim_entries) < 50
     assert 150 < service.starts[:500].count("a") < 350
+
+
+@pytest.mark.parametrize("idle_s", [0, 1_300])
+def test_short_tasks_get_their_share_of_time_beside_more_slow_queues_than_slots(idle_s):
+    slow = [f"export{n}" for n in range(5)]
+    service = Service(critical=5, **dict.fromkeys(slow, 600))
+    with memory_broker() as broker:
+        broker.use(service.app)
+        for queue in slow:
+            service.submit(queue, 12)
+        broker.worker(service.app, concurrency=4)
+        broker.advance(idle_s)
+        service.submit("critical", 40)
+        broker.advance(1_900)
+    assert service.starts.count("critical") == 40
+    assert set(slow) < set(service.starts)
+
+
+def test_idle_queue_saves_up_no_time():
+    service = Service(busy=10, bulk=10)
+    with memory_broker() as broker:
+        broker.worker(service.app, concurrency=1)
+        service.submit("busy", 40)
+        broker.advance(205)
+        service.submit("bulk", 20)
+        service.starts.clear()
+        broker.advance(100)
+    assert service.starts.count("busy") >= 4
+
+
+def test_queue_pays_for_a_long_task_for_at_most_ten_minutes():
+    service = Service(report=2_000, mail=60)
+    with memory_broker() as broker:
+        broker.worker(service.app, concurrency=1)
+        service.submit("report", 2)
+        broker.advance(1)
+        service.submit("mail", 30)
+        broker.advance(2_000 + 700)
+    assert service.starts[1:].index("report") in (10, 11)

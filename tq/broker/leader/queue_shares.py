@@ -1,9 +1,10 @@
 """Shares a worker's slots among queues that its user has not ordered.
 
-A free slot goes to the queue with the fewest running tasks, and then to the one that was served longest ago. The state
-machine empties a claim's queues in order, so the leader applies this rule by reordering the claim and reducing its
-size. Only queues that have ready tasks of the highest priority compete, so a single backlog gets claims of full size.
-A queue with short tasks also gets a full claim when it is next, because it holds no slot for long.
+A free slot goes to the queue with the fewest running tasks, and then to the one that has recently used the least time
+(``worker/session/queue_loads.py``). The state machine empties a claim's queues in order, so the leader applies this
+rule by reordering the claim and reducing its size. Only queues that have ready tasks of the highest priority compete,
+so a single backlog gets claims of full size. A queue with short tasks also gets a full claim when it is next, because
+it holds no slot for long.
 
 Rejected alternatives:
 - With round-robin, long tasks would collect every slot.
@@ -22,7 +23,7 @@ from tq.statemachine.commands import Claim, ClaimAhead
 
 
 class QueueShares(NamedTuple):
-    """A worker's number of slots, and the load of each queue, beginning with the queue that was served longest ago."""
+    """A worker's number of slots, and the load of each queue, in the order in which the queues win a tie."""
 
     concurrency: int
     loads: dict[str, QueueLoad]
