@@ -15,7 +15,7 @@ import pytest
 import trio
 
 from tests.integration.cluster.embedded.queues import WAIT_S, run_script, until
-from tq import App, Stopped, WaitTimeout, current
+from tq import App, Stopped, TaskCancelled, TaskFailed, WaitTimeout, current
 from tq.app.embedded import options, run
 from tq.attempt import state
 
@@ -72,7 +72,10 @@ def job(directory, monkeypatch):
 
 
 def end_block(job, error=None, **options):
-    with suppress(ValueError, SystemExit, KeyboardInterrupt), job.embedded(**options):
+    with (
+        suppress(ValueError, SystemExit, KeyboardInterrupt, TaskFailed, WaitTimeout, ExceptionGroup),
+        job.embedded(**options),
+    ):
         job.begin()
         if error is not None:
             raise error
@@ -104,6 +107,11 @@ ENDINGS = {
     "exit status 0": (lambda job: end_block(job, SystemExit(0)), True),
     "asyncio": (lambda job: asyncio.run(end_async_block(job, asyncio.to_thread)), True),
     "trio": (lambda job: trio.run(end_async_block, job, trio.to_thread.run_sync), True),
+    "failed task": (lambda job: end_block(job, TaskFailed("it failed")), True),
+    "failed tasks": (lambda job: end_block(job, ExceptionGroup("", [TaskFailed("a"), TaskCancelled("b")])), True),
+    "failed task and bug": (lambda job: end_block(job, ExceptionGroup("", [TaskFailed("a"), ValueError()])), False),
+    "failed task and drain": (lambda job: end_block(job, TaskFailed("it failed"), drain=0.1), False),
+    "wait timeout": (lambda job: end_block(job, WaitTimeout("it is stuck")), False),
     "exception": (lambda job: end_block(job, ValueError()), False),
     "Ctrl-C": (lambda job: end_block(job, KeyboardInterrupt()), False),
     "explicit drain": (lambda job: end_block(job, drain=0.1), False),
@@ -113,10 +121,11 @@ ENDINGS = {
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_only_the_normal_end_of_a_block_waits_for_the_running_task(job, ending):
+def test_only_a_normal_end_or_a_failed_result_waits_for_the_running_task(job, ending, caplog):
     end, waits = ENDINGS[ending]
     end(job)
     assert (job.states(), len(job.notices)) == (["completed" if waits else "pending", "pending"], waits)
+    assert ("ending with TaskFailed" in caplog.text) == (ending in ("failed task", "failed tasks"))
 
 
 def poll_result(job):
