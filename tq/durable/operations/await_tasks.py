@@ -22,6 +22,7 @@ from tq.client.ids import to_bytes
 from tq.client.operations.outbox import without_transaction_advice
 from tq.client.sync_client import Client
 from tq.durable.context import DurableContext, context_outside_step
+from tq.durable.operations import joins
 from tq.durable.operations.effects import flush_step_log
 from tq.durable.operations.fingerprints import fingerprint_nodes
 from tq.durable.operations.interfaces import AnyWorkflow, HandleInterface
@@ -49,6 +50,7 @@ from tq.durable.operations.waits import (
     to_timeout_ms,
     watch,
 )
+from tq.durable.replay.branches import is_cancellation
 from tq.durable.replay.suspension import WaitFailure
 from tq.errors import (
     InvalidRequest,
@@ -118,38 +120,84 @@ def _submit_and_wait_durably(context: DurableContext, workflow: AnyWorkflow, tim
     # The hash of the workflow's tasks is the key by which a replay finds this call in the step history.
     fingerprint = fingerprint_nodes(workflow.nodes, lambda keys: digest(b"result\0", *keys))
     operation = create_operation(context, workflow.name, fingerprint, hint)
-    # ``is_step`` makes the submission count as the step that precedes the next one.
-    is_recorded = yield from begin_submission(operation, workflow, is_step=True)
-    # An earlier run stored the result or the error.
-    if operation.has_outcome:
-        return _replay(operation)
-    # An earlier run finished waiting, but could not store the result.
-    if operation.has_ended:
-        return (yield from _fetch_unstored_result(operation, restore_handle(operation, workflow)))
-    value = yield from operation.perform(_submit_child(operation, workflow, timeout, is_recorded=is_recorded))
-    return (yield from _as_in_replays(operation, value))
+    wait = _CallWait(operation, workflow, timeout)
+    try:
+        return (yield from wait.run())
+    except BaseException as error:
+        if (isinstance(error, WaitTimeout) or is_cancellation(error)) and (handle := wait.find_child()) is not None:
+            joins.leave(context, workflow, handle)
+        raise
 
 
-def _submit_child(
-    operation: DurableOperation, workflow: AnyWorkflow, timeout: Seconds | None, *, is_recorded: bool
-) -> Effects[Any]:
-    """Submit a workflow from a running task, wait for its result, and record that result in the step history.
+class _CallWait:
+    """A running task's wait for a prepared call, which submits that call or joins its child (``joins.py``)."""
 
-    ``is_recorded`` means that an earlier run has already submitted the workflow, so only the wait remains.
-    """
-    waits, child_ids = operation.step_log.waits, owned_ids(operation, workflow)
-    # If the calling task is cancelled during this block, its child tasks are cancelled too.
-    with waits.owning(*child_ids):
-        if is_recorded:
-            handle = restore_handle(operation, workflow)
+    def __init__(self, operation: DurableOperation, workflow: AnyWorkflow, timeout: Seconds | None) -> None:
+        self._operation = operation
+        self._workflow = workflow
+        self._timeout = timeout
+        self._left = joins.take(operation.context, workflow)
+        self._submitted: HandleInterface | None = None
+
+    def run(self) -> Effects[Any]:
+        operation = self._operation
+        # ``is_step`` makes the submission count as the step that precedes the next one.
+        if self._left is not None and joins.is_new(operation, is_step=True):
+            is_recorded = yield from operation.begin()  # The child's compensation is already recorded.
+            joined = None if is_recorded else self._left
         else:
-            record_for_cleanup(operation, workflow)
-            send = partial(submit_and_record, operation, workflow, timeout_ms=to_timeout_ms(timeout), is_awaited=True)
-            # The calling task must not be suspended before the submission is recorded.
-            with waits.working(), without_transaction_advice():
-                handle = yield from retry_during_outages(operation.step_log, send)
-        value = yield from _Wait(operation, handle, timeout, is_own=to_bytes("id", handle.id) in child_ids).run()
-        return _record_result(operation, handle, value)
+            is_recorded = yield from begin_submission(operation, self._workflow, is_step=True)
+            joined = None
+        # An earlier run stored the result or the error.
+        if operation.has_outcome:
+            return _replay(operation)
+        if self._left is not None and is_recorded and joins.has_joined(operation, self._left):
+            joined = self._left
+        # An earlier run finished waiting, but could not store the result.
+        if operation.has_ended:
+            return (yield from _fetch_unstored_result(operation, joined or restore_handle(operation, self._workflow)))
+        work = self._submit(is_recorded=is_recorded) if joined is None else self._join(joined, is_recorded=is_recorded)
+        value = yield from operation.perform(work)
+        return (yield from _as_in_replays(operation, value))
+
+    def find_child(self) -> HandleInterface | None:
+        """Return the child of a wait that was interrupted, in this run or an earlier one, or None if it has none."""
+        operation, workflow, entry = self._operation, self._workflow, self._operation.entry
+        if self._submitted is not None or entry is None or entry.first_record.kind is not Kind.TASKS:
+            return self._submitted or self._left
+        if self._left is not None and joins.has_joined(operation, self._left):
+            return self._left
+        return restore_handle(operation, workflow, entry.first_record)
+
+    def _submit(self, *, is_recorded: bool) -> Effects[Any]:
+        """Submit the call unless an earlier run has done so (``is_recorded``), and wait for its result."""
+        operation, workflow = self._operation, self._workflow
+        waits, child_ids = operation.step_log.waits, owned_ids(operation, workflow)
+        # If the calling task is cancelled during this block, its child tasks are cancelled too.
+        with waits.owning(*child_ids):
+            if is_recorded:
+                handle = restore_handle(operation, workflow)
+            else:
+                record_for_cleanup(operation, workflow)
+                timeout_ms = to_timeout_ms(self._timeout)
+                send = partial(submit_and_record, operation, workflow, timeout_ms=timeout_ms, is_awaited=True)
+                # The calling task must not be suspended before the submission is recorded.
+                with waits.working(), without_transaction_advice():
+                    handle = yield from retry_during_outages(operation.step_log, send)
+            self._submitted = handle
+            return (yield from self._wait(handle, is_own=to_bytes("id", handle.id) in child_ids))
+
+    def _join(self, handle: HandleInterface, *, is_recorded: bool) -> Effects[Any]:
+        operation = self._operation
+        is_own = joins.is_new_child(operation.context, self._workflow, handle)
+        with operation.step_log.waits.owning(*([to_bytes("id", handle.id)] if is_own else [])):
+            if not is_recorded:
+                _record_open_wait(operation, handle, self._timeout)
+            return (yield from self._wait(handle, is_own=is_own))
+
+    def _wait(self, handle: HandleInterface, *, is_own: bool) -> Effects[Any]:
+        value = yield from _Wait(self._operation, handle, self._timeout, is_own=is_own).run()
+        return _record_result(self._operation, handle, value)
 
 
 # ---- Waiting for an existing handle ------------------------------------------------------------------

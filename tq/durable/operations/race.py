@@ -50,12 +50,14 @@ class Contender(NamedTuple):
         source: Reports when the task has finished or the signal has arrived, without consuming anything.
         read_value: The candidate's ordinary durable wait. It runs only for the winner, in the first run and in replays.
         reservation: Keeps a winning signal for ``read_value``. None for a task.
+        on_loss: Is called if another candidate wins, or if the race is interrupted.
     """
 
     key: bytes
     source: Source
     read_value: Callable[[], Effects[Any]]
     reservation: Reservation | None = None
+    on_loss: Callable[[], None] | None = None
 
 
 class Timers(NamedTuple):
@@ -120,9 +122,10 @@ def race(
     operation = DurableOperation(context, _NAME, lineup.key, int, can_use=lineup.can_use)
     reservations = {index: item.reservation for index, item in contenders.items() if item.reservation is not None}
     operation.decodes_signal = bool(reservations)
-    # `is_recorded` is true if an earlier run recorded this call, even if it recorded only the start of the wait.
-    is_recorded = yield from operation.begin()
+    winner: int | None = None
     try:
+        # `is_recorded` is true if an earlier run recorded this call, even if it recorded only the start of the wait.
+        is_recorded = yield from operation.begin()
         if operation.has_outcome:
             winner = lineup.replay(operation)
             # The earlier run may have ended before it received the signal.
@@ -138,6 +141,9 @@ def race(
     finally:
         for reservation in reservations.values():
             reservation.release()
+        for index, contender in contenders.items():
+            if index != winner and contender.on_loss is not None:
+                contender.on_loss()
 
 
 def task_contender(context: DurableContext, handle: HandleInterface, *, is_own: bool) -> Contender:

@@ -124,6 +124,8 @@ class WaitTracker:
         # The requests that further submissions can still join (`merged_submits.py`).
         self.merged_submits: dict[object, Any] = {}
         self.child_origins = ChildOrigins()
+        # Each prepared call whose latest wait has left its child running, with that child's handle (`joins.py`).
+        self.left_children: dict[int, tuple[object, Any]] = {}
         self.failures: list[WaitFailure] = []  # The errors that waits have raised.
         self.earlier_failures: dict[bytes, WaitFailure] = {}  # Those of the run's earlier calls, by the wait's key.
         # An awaited task can fail without the task function receiving the error, because the wait was interrupted. For
