@@ -9,7 +9,7 @@ KEY_MISTAKE = "is_key_mistake"
 
 
 def is_key_conflict(error: BaseException) -> bool:
-    """Return whether a task of another type holds a submission's unique key. The submission repeats nothing."""
+    """Return whether the holder of a submission's unique key cannot do its work. The submission repeats nothing."""
     return isinstance(error, Conflict) and error.detail.get("field") == "unique"
 
 

@@ -129,7 +129,7 @@ class Harness:
             "reason": task.reason,
             "due_ms": task.due,
             "deadline_ms": task.deadline,
-            "expires_ms": task.expires,
+            "expires_ms": None if task.is_expiry_paused else task.expires,
             "ended_ms": task.ended,
             "result": task.result,
             "history": task.history,

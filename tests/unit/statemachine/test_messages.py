@@ -30,6 +30,7 @@ FIELDS = {
     "holder_type": "'ship'",
     "key": "'ana'",
     "on": "success",
+    "options": "`order_key`",
     "state": "pending",
     "code": "CONFLICT",
     "count": "1000",

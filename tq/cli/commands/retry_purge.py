@@ -111,6 +111,11 @@ def retry(
     Select the tasks by ID or with filter options. A filter selects cancelled tasks only with --state cancelled. A
     retried task keeps its ID. To run a finished task as a new task, use tq run-again.
 
+    With --state scheduled, the tasks that are waiting for their next attempt run now, as after an outage. They keep
+    their attempt count. Delayed, sleeping and snoozed tasks are not changed.
+
+    Example: tq retry --state scheduled --error ConnectionError
+
     Example: tq retry --state dead --queue mail --ended-since 2h --dry-run
 
     Example: tq retry --workflow 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90
@@ -171,6 +176,7 @@ class BulkCommand:
 
     task_adjective = "finished"
     """Describes the tasks that the action applies to, for the confirmation prompt."""
+    _only_ends_backoffs = False
 
     def __init__(
         self,
@@ -270,6 +276,8 @@ class BulkCommand:
         ``as_of`` defaults to the time of that count, so that later tasks are not affected.
         """
         filter_arguments = task_filter.to_client_arguments(self.env)
+        if self.action == "retry" and set(task_filter.state or ()) == {"scheduled"}:
+            self._only_ends_backoffs, self.task_adjective = True, "failing"
         if dry_run:
             self._preview_filter(task_filter, filter_arguments, limit)
             return
@@ -374,13 +382,15 @@ class BulkCommand:
             fail(f"the bulk operation was stopped by {job.stopped_by}. The remaining tasks are unchanged")
 
     def _warn_about_start_times(self) -> None:
-        if self.action == "retry":
+        if self.action == "retry" and not self._only_ends_backoffs:
             print_message(
                 "a retry by filter ignores each task's `delay` and `not_before`. To start later, pass --delay"
             )
 
     def _explain_skipped(self) -> None:
-        if self.action == "retry":
+        if self._only_ends_backoffs:
+            print_message("a retry of scheduled tasks applies only to those that are waiting after a failed attempt")
+        elif self.action == "retry":
             print_message(
                 "a bulk retry skips a task whose steps were compensated, and a child that its parent has compensated. "
                 "Without --out-of-order, it also skips a task that a later one with its order key has overtaken, "

@@ -138,7 +138,7 @@ def _find_key_blocker(txn: ReadTxn, task: Task, settings: QueueSettings, now_ms:
     limit_ids = task.limits
     if limit_ids is None:
         return None
-    if task.limit_status == key_limits.ORDER_BLOCKED:
+    if task.limit_status in key_limits.ORDER_BLOCKED_STATUSES:
         spec = parse(txn.get(Table.SPECS, task.id) or b"")
         if overrun := overrun_record.find(txn, overrun_record.order_key(limit_ids.order)):
             return kinds.OrderKeyHeld(debounce.name_order_key(spec), overrun.id, None)

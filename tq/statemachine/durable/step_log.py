@@ -15,6 +15,7 @@ fields over time. Applying the log reads just these parts, each with its own par
 - The records of a task that has ``wait_for_cleanup`` (``tq/model/cleanup_rows.py``).
 - The constant rows that decide whether a task unwinds (``unwinding.py``).
 - The IDs of the tasks, groups and promises that a record refers to (``record_ids.py``).
+- The errors that later attempts have repeated, which are shortened (``retried_errors.py``).
 
 A record can carry an *undo*, which is the spec of the task that compensates the step (``undo.py``).
 
@@ -52,9 +53,9 @@ from tq.statemachine.attempts import values
 from tq.statemachine.attempts.default_policy import encode_in_format
 from tq.statemachine.attempts.feature_queues import handover_bits
 from tq.statemachine.commands import StepsAppend
-from tq.statemachine.durable import awaited_children, history_reserve, mailbox, pause_record, references
+from tq.statemachine.durable import awaited_children, history_reserve, mailbox, pause_record, references, retried_errors
 from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
-from tq.statemachine.log_formats import START_RECORDS_FORMAT
+from tq.statemachine.log_formats import SHORT_ERRORS_FORMAT, START_RECORDS_FORMAT
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.store import keys
@@ -150,6 +151,7 @@ _APPLIED: Final = int(ReportOutcome.APPLIED)
 _ALREADY: Final = int(ReportOutcome.ALREADY)
 _NOTE: Final = bytes([step_record.Kind.PASSED])
 _TASKS: Final = bytes([step_record.Kind.TASKS])
+_RETRY: Final = bytes([step_record.Kind.RETRY])
 _SIGNAL: Final = bytes([signal_record.SIGNAL_KIND])
 _EMPTY_HEADER: Final = Header()
 _NOT_UNDONE: Final = _EMPTY_HEADER[3:7]  # From ``undo_ms`` to ``successor``.
@@ -250,6 +252,8 @@ def _append_step(
         references.add(ctx, id, record)
     elif kind == _NOTE and is_durable and not is_old_format:
         awaited_children.add(txn, id, number, record)
+    elif kind == _RETRY and ctx.state_format >= SHORT_ERRORS_FORMAT:
+        grown = grown._replace(size_bytes=grown.size_bytes - retried_errors.shorten(ctx, id, number))
     return _APPLIED, grown if is_durable == grown.is_durable else grown._replace(is_durable=is_durable)
 
 

@@ -17,8 +17,8 @@ from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.limits import key_limits, task_limits
 from tq.statemachine.limits.definitions import limit_id
+from tq.statemachine.tasks.stored_specs import replace_spec
 from tq.statemachine.tasks.task import Task
-from tq.statemachine.tasks.update import replace_spec
 from tq.store.tables import Table
 
 POSTPONE_MS: Final = 10 * limits.SECOND_MS

@@ -8,7 +8,7 @@ them, so a purged task with such a hash matches only a repeat that has the same 
 
 A task *holds* its unique key until it finishes, or with ``during="pending"`` until it starts. A manual retry does not
 check the key, so it can add a second holder. Keys with ``during="pending"`` never count as shared, because an ordinary
-backoff can give them two holders.
+backoff can give them two holders. A holder that is waiting for a retry takes new arguments (``corrections.py``).
 
 A *timed* unique key is held for a fixed time from the first submission, whatever happens to the task. Its row
 contains the task ID, the expiry time and the task type, which must outlast a purge of the task. Expiry is decided by
@@ -96,8 +96,8 @@ class Accepted:
         return spec if original is None else original._replace(depends_on=spec.depends_on, inputs=spec.inputs)
 
 
-def find_duplicate(ctx: ApplyContext, batch: Accepted, spec: Spec, raw: bytes) -> SubmitItem | None:
-    """Return the response item for a task that is a duplicate or a conflict, or None if the task is new."""
+def find_repeat(ctx: ApplyContext, batch: Accepted, spec: Spec, raw: bytes) -> SubmitItem | None:
+    """Return the response item for a task whose ID or idempotency key is taken, or None."""
     idempotent_id = _find_by_idempotency_key(ctx.txn, batch, spec.idempotency_key)
     state = batch.find_state(ctx.txn, spec.id)
     if state is not None:
@@ -113,6 +113,11 @@ def find_duplicate(ctx: ApplyContext, batch: Accepted, spec: Spec, raw: bytes) -
         if _repeats(ctx, batch, idempotent_id, batch.as_submitted(spec, raw), raw=b""):
             return [int(SubmitOutcome.DUPLICATE), int(state), idempotent_id, None]
         return _conflict_item(state, idempotent_id, stored_text.IDEMPOTENCY_KEY_TAKEN())
+    return None
+
+
+def find_key_duplicate(ctx: ApplyContext, batch: Accepted, spec: Spec) -> SubmitItem | None:
+    """Return the response item for a task whose unique key is taken, or None."""
     if spec.unique is not None:
         unique_key, _scope = spec.unique
         # A key is held either for a fixed time, or while its task is unfinished.

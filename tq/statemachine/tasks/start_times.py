@@ -21,6 +21,12 @@ def save_update(txn: Txn, task: Task, due_ms: int) -> None:
     txn.put(Table.KEYS, keys.updated_start(task.id), keys.pack_u64(due_ms))
 
 
+def read_update(txn: ReadTxn, task: Task) -> int:
+    """Return the time that has replaced a task's start time, or 0."""
+    updated = txn.get(Table.KEYS, keys.updated_start(task.id))
+    return 0 if updated is None else keys.unpack_u64(updated)
+
+
 def remaining_ms(txn: ReadTxn, task: Task, spec: Spec, now_ms: int) -> int:
     """Return how long a task must still wait. The result is negative if its time has passed.
 

@@ -355,7 +355,8 @@ def _find_first_occurrence(txn: ReadTxn, task: t.Task, error_type: str, place: s
         bytes_searched += size
         if row[history.ROW_ERROR] is not None:
             other_type, _message, traceback = row[history.ROW_ERROR]
-            if other_type == error_type and error_location(traceback) == place:
+            # Only the first and the latest error keep their location.
+            if other_type == error_type and (not traceback or error_location(traceback) == place):
                 return row[history.ROW_ENDED_MS], bytes_searched
     return None, bytes_searched
 

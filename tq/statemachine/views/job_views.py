@@ -13,8 +13,10 @@ from typing import Final
 from tq import limits
 from tq.errors import TqError
 from tq.model.enums import JOB_CANCEL, State
+from tq.statemachine import format_version
 from tq.statemachine.apply_context import ReadContext
 from tq.statemachine.durable.compensated_children import UndoCache
+from tq.statemachine.tasks import waiting_retries
 from tq.statemachine.tasks.bulk_jobs import (
     CANCEL_SCAN_FACTOR,
     BulkJob,
@@ -25,6 +27,7 @@ from tq.statemachine.tasks.bulk_jobs import (
 )
 from tq.statemachine.tasks.task import Task, unpack
 from tq.statemachine.views.filters import Filter, Matcher
+from tq.statemachine.views.queries import log_time_ms
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import Pair, ReadTxn
@@ -51,7 +54,7 @@ def dry_run(
     Raises:
         InvalidState: The action cannot be applied to tasks in the filter's states.
     """
-    states = target_states(verb, task_filter.states)
+    states = target_states(verb, task_filter.states, format_version.load(txn))
     if isinstance(states, TqError):
         raise states
     matcher = Matcher(txn, task_filter, can_interrupt=True)
@@ -69,7 +72,10 @@ def dry_run(
         return is_protected(ctx, verb, task, is_sparing=is_sparing, is_out_of_order=is_out_of_order), ctx.read_bytes
 
     for state in states:
-        yield from _scan_ended(txn, matcher, state, until_ms, check)
+        if state is State.SCHEDULED:
+            yield from _scan_backoffs(txn, matcher, until_ms)
+        else:
+            yield from _scan_ended(txn, matcher, state, until_ms, check)
 
 
 def _scan_unfinished(txn: ReadTxn, matcher: Matcher, states: list[State], until_ms: int) -> Iterator[list[Task]]:
@@ -91,6 +97,21 @@ def _scan_ended(txn: ReadTxn, matcher: Matcher, state: State, until_ms: int, che
         headers = txn.get_many(Table.TASKS, ids)
         page, checked_count = _match(matcher, [(id, headers[id]) for id in ids], check)
         # `_match` may stop early. Continue with the first task that it has not checked.
+        start = keys.after(rows[-1][0]) if checked_count == len(rows) else rows[checked_count][0]
+        yield page
+
+
+def _scan_backoffs(txn: ReadTxn, matcher: Matcher, until_ms: int) -> Iterator[list[Task]]:
+    """Yield pages of the matching tasks that are waiting for a retry, in the order of their due times."""
+
+    def check(task: Task) -> tuple[bool, int]:
+        return not waiting_retries.is_candidate(txn, task, until_ms), 0
+
+    start, stop = waiting_retries.timer_range(until_ms)
+    while rows := txn.scan(Table.TIMERS, start, stop, ENDED_PAGE):
+        ids = [key[keys.TIMER_ID] for key, _ in rows]
+        headers = txn.get_many(Table.TASKS, ids)
+        page, checked_count = _match(matcher, [(id, headers[id]) for id in ids], check)
         start = keys.after(rows[-1][0]) if checked_count == len(rows) else rows[checked_count][0]
         yield page
 
@@ -145,7 +166,11 @@ def slice_limit(txn: ReadTxn, operation: bytes) -> int:
         )
     else:
         rows_per_task = 1
-        ids = [key[keys.ENDED_ID] for key, _ in txn.scan(Table.ENDED, *job.ended_range, limits.JOB_SLICE_TASKS)]
+        if job.states_left[0] == State.SCHEDULED:
+            timers = txn.scan(Table.TIMERS, *job.timer_range(log_time_ms(txn)), limits.JOB_SLICE_TASKS)
+            ids = [key[keys.TIMER_ID] for key, _ in timers]
+        else:
+            ids = [key[keys.ENDED_ID] for key, _ in txn.scan(Table.ENDED, *job.ended_range, limits.JOB_SLICE_TASKS)]
         headers = txn.get_many(Table.TASKS, ids)
         sizes = (unpack(id, headers[id]).spec_bytes for id in ids)
     fitting = len(list(takewhile(lambda total: total <= limits.LIST_READ_BYTES_MAX, accumulate(sizes))))

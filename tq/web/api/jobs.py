@@ -57,7 +57,10 @@ async def retry_tasks(
     delay: Seconds = 0,
     dry_run: DryRunFlag = False,
 ) -> Job | DryRun:
-    """Start a bulk operation that retries all dead, cancelled, expired and skipped tasks that match a filter."""
+    """Start a bulk operation that retries all dead, cancelled, expired and skipped tasks that match a filter.
+
+    With the state ``scheduled``, it makes the tasks due that are waiting for their next attempt.
+    """
     if dry_run:
         return await context.client.dry_run("retry", limit=limit, **filter)
     return await _start_job(context.client.retry_where, limit=limit, as_of=as_of, delay=delay, **filter)

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from tests.unit.statemachine.driver import Driver, id_of
+from tests.unit.statemachine.jobs import begin_job, run_job
 from tq import limits
 from tq.errors import Conflict, InvalidState, NotFound
 from tq.model.enums import JOB_CANCEL, JOB_PURGE, JOB_RETRY
@@ -19,23 +18,6 @@ from tq.statemachine.views.job_views import dry_run
 from tq.store.tables import Table
 
 ALL: list[object] = [None] * 5
-
-
-def begin_job(d: Driver, verb: int, fields: dict[str, Any] | None = None, **more: Any) -> bytes:
-    """Start a bulk operation, and return its ID."""
-    operation = d.new_operation_id()
-    result = d.execute(c.JobBegin(operation, verb, Filter.from_map(fields or {}).to_command(), by="ana", **more))
-    assert result["end"] is None
-    return operation
-
-
-def run_job(d: Driver, operation: bytes, limit: int = 500) -> dict[str, Any]:
-    """Run a bulk operation until it finishes."""
-    for _ in range(100):
-        status: dict[str, Any] = d.execute(c.JobStep(operation, limit))
-        if status["end"]:
-            return status
-    raise AssertionError("it does not end")
 
 
 def test_cancel_job_ends_queued_and_signals_running_tasks() -> None:
