@@ -5,16 +5,15 @@ from __future__ import annotations
 import inspect
 from collections.abc import Generator, Sequence
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from tq.app.handle import TaskHandle
 from tq.app.workflows.workflow import Workflow
 from tq.attempt.programming_errors import misplaced_call_error
 from tq.calls.effects import Effects, arun_effects, run_effects
-from tq.client.ids import to_bytes
 from tq.durable.context import DurableContext
-from tq.durable.operations import submits
-from tq.durable.operations.operation import id_with_same_time
+from tq.durable.operations import joins, submits
 from tq.durable.operations.race import Contender, Timers, race, task_contender
 from tq.durable.operations.refused_waits import context_for_task_wait
 from tq.durable.operations.sleep import parse_until
@@ -63,9 +62,10 @@ def first(*candidates: Candidate) -> First:
 
     Args:
         *candidates: The things to wait for. Each is a prepared call or promise (``approval.task(...)``), a task handle,
-            a signal or a timer. Each race submits its prepared calls and promises, so pass a handle to wait for one
-            again. A timer is a number of seconds, a ``timedelta`` or a timezone-aware ``datetime``. In a tie, the
-            earlier argument wins, except that a timer loses to any other kind of candidate.
+            a signal or a timer. A prepared call is submitted, unless the previous wait for the same object timed out or
+            lost a race. The race then joins that child. A timer is a number of seconds, a ``timedelta`` or a
+            timezone-aware ``datetime``. In a tie, the earlier argument wins, except that a timer loses to any other
+            kind of candidate.
 
     Returns:
         The index of the winning argument and its value.
@@ -135,20 +135,10 @@ def _race(context: DurableContext, candidates: Sequence[Candidate], timers: Time
     for index, candidate in enumerate(candidates):
         if isinstance(candidate, Workflow):
             handle = yield from submits.submit_to_await(context, candidate)
-            contenders[index] = task_contender(context, handle, is_own=_is_new_child(context, candidate, handle))
+            contender = task_contender(context, handle, is_own=joins.is_new_child(context, candidate, handle))
+            contenders[index] = contender._replace(on_loss=partial(joins.leave, context, candidate, handle))
         elif isinstance(candidate, TaskHandle):
             contenders[index] = task_contender(context, candidate, is_own=False)
         elif isinstance(candidate, Contending):
             contenders[index] = candidate.contend(context)
     return First(*(yield from race(context, candidates, contenders, timers)))
-
-
-def _is_new_child(context: DurableContext, workflow: Workflow[Any], handle: TaskHandle[Any]) -> bool:
-    """Return whether the submission created a new child of the running task, instead of finding an existing task.
-
-    Unless the user chose an ID, tq gives a new child an ID with the same timestamp as its parent's ID. A handle with
-    another timestamp therefore refers to an existing task.
-    """
-    id = to_bytes("id", handle.id)
-    # `id_with_same_time` gives `id` the parent's timestamp, so it changes nothing if the timestamps are equal.
-    return not workflow.has_own_id and id_with_same_time(context.id_bytes, id) == id

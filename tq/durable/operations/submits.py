@@ -41,6 +41,7 @@ from tq.client.operations.outbox import (
 from tq.client.specs import After, TaskSpec
 from tq.client.sync_client import Client
 from tq.durable.context import CURRENT, DurableContext, context_outside_step
+from tq.durable.operations import joins
 from tq.durable.operations.effects import despite_cancellation
 from tq.durable.operations.fingerprints import Fingerprint, Fingerprinter, fingerprint_nodes, history_keys
 from tq.durable.operations.interfaces import AnyWorkflow, HandleInterface, WorkflowInterface
@@ -147,7 +148,7 @@ def _submit_workflow[H: HandleInterface](workflow: WorkflowInterface[H], by: Att
 
 
 def submit_to_await[H: HandleInterface](context: DurableContext, workflow: WorkflowInterface[H]) -> Effects[H]:
-    """Submit a workflow that the durable task is about to wait for, and return its handle.
+    """Submit a workflow that the durable task is about to wait for, or join its child, and return the handle.
 
     During a broker outage, the request is repeated until a broker responds.
     """
@@ -165,7 +166,14 @@ def _submit_durably[H: HandleInterface](
     """
     operation = create_operation(context, workflow.name, fingerprint_nodes(workflow.nodes, submit_key))
     step_log = operation.step_log
-    is_recorded = yield from begin_submission(operation, workflow, is_step=False)
+    left = joins.take(context, workflow) if is_awaited else None
+    if left is not None and joins.is_new(operation, is_step=False):
+        if not (is_recorded := (yield from operation.begin(is_step=False))):
+            _record_outcomes(operation, [Submitted(to_bytes("id", left.id))])
+            yield from operation.deliver()
+            return left
+    else:
+        is_recorded = yield from begin_submission(operation, workflow, is_step=False)
     if operation.is_passed_over:
         return restore_handle(operation, workflow)
     # A successful submission records only IDs, so an outcome is an error, which `replay` raises.
@@ -178,7 +186,7 @@ def _submit_durably[H: HandleInterface](
         elif not is_recorded:
             children.record(_owned_parts(operation, workflow))
     if is_recorded and (current_outbox() is None or step_log.is_dry_run):
-        return restore_handle(operation, workflow)
+        return left if left is not None and joins.has_joined(operation, left) else restore_handle(operation, workflow)
     if current_outbox() is not None:
         write = _write_to_outbox(operation, workflow, by, is_recorded=is_recorded)
         if is_recorded:
@@ -461,10 +469,12 @@ def _get_undo(node: TaskNode | GroupNode) -> Undo | None:
     return node.task.chosen.get("undo") if isinstance(node, TaskNode) else None
 
 
-def restore_handle[H: HandleInterface](operation: DurableOperation, workflow: WorkflowInterface[H]) -> H:
+def restore_handle[H: HandleInterface](
+    operation: DurableOperation, workflow: WorkflowInterface[H], record: step_record.StepRecord | None = None
+) -> H:
     """Return the handle of a workflow that an earlier run submitted, built from the IDs in the step history."""
     outcomes = [Submitted(to_bytes("id", id), "", None) for id in _derive_ids(operation, workflow)]
-    for index, item in zip(_handle_indexes(workflow), read_outcomes(operation.record), strict=False):
+    for index, item in zip(_handle_indexes(workflow), read_outcomes(record or operation.record), strict=False):
         outcomes[index] = item
     return workflow.handle_for(outcomes)
 
