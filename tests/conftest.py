@@ -17,7 +17,11 @@ from tests.support import default_ports, fork_server, suites
 from tests.support.completeness import CompletenessCheck
 from tests.support.environment import clear_tq_variables
 from tests.support.release_only import is_release_only
-from tests.support.unchecked_histories import lenient_histories, unchecked_histories  # noqa: F401 - fixtures
+from tests.support.unchecked_histories import (  # noqa: F401 - fixtures
+    histories_of_0_15,
+    lenient_histories,
+    unchecked_histories,
+)
 from tq.bench import processes
 from tq.bench.environment import ACCESS_VARIABLES, without_deployment
 from tq.client import notices

@@ -1,4 +1,4 @@
-"""Creates the kinds of step histories that tasks began until 0.14.0, and that workers still continue."""
+"""Creates the kinds of step histories that tasks began until 0.15.0, and that workers still continue."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from tq.durable.history.rules import HistoryRule
 from tq.durable.replay.step_log import StepLog
-from tq.model.step_record import STRICT_ROW
+from tq.model.step_record import EMPTY_ROW, STRICT_ROW, with_extras
 
 
 @contextmanager
@@ -46,3 +46,17 @@ def lenient_histories(monkeypatch: pytest.MonkeyPatch) -> None:
             step_log.history.is_strict = False
 
     monkeypatch.setattr(StepLog, "apply_rule", apply_leniently)
+
+
+@pytest.fixture
+def histories_of_0_15(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Begin the strict histories of 0.15.0, whose threads may read the clock and call ``patched``."""
+    apply_rule = StepLog.apply_rule
+
+    def apply_without_shields(step_log: StepLog, rule: HistoryRule) -> None:
+        apply_rule(step_log, rule)
+        if STRICT_ROW in (rows := step_log._leading_rows):
+            rows[rows.index(STRICT_ROW)] = with_extras(EMPTY_ROW, is_strict=True)
+            step_log.history.has_shields = False
+
+    monkeypatch.setattr(StepLog, "apply_rule", apply_without_shields)

@@ -19,6 +19,7 @@ from tq.client.ids import to_bytes
 from tq.client.specs import encode_retry
 from tq.client.validation import check_integer, duration_ms
 from tq.durable.context import CURRENT
+from tq.durable.operations.forgotten_work import check_forgotten
 from tq.errors import InvalidRequest, NotInHandler, PayloadTooLarge
 from tq.model.handover_record import IDS_MAX
 from tq.model.reports import RunOptions
@@ -50,6 +51,7 @@ def continue_as_new(
     if len(payload) > limits.PAYLOAD_BYTES_MAX:
         raise PayloadTooLarge.of("payload", len(payload), limits.PAYLOAD_BYTES_MAX, "the arguments of the next run")
     continuation = Continuation(content_type, payload, _encode_options(options) if options else None)
+    check_forgotten()
     request_continuation(context, continuation, partial(find_ids, (args, kwargs)))
     raise ContinueAsNew(continuation)
 

@@ -14,11 +14,11 @@ from tq.calls.effects import Effects, arun_effects, run_effects
 from tq.client.ids import to_bytes
 from tq.durable.context import DurableContext
 from tq.durable.operations import submits
+from tq.durable.operations.forgotten_work import require_await
 from tq.durable.operations.operation import id_with_same_time
 from tq.durable.operations.race import Contender, Timers, race, task_contender
 from tq.durable.operations.refused_waits import context_for_task_wait
 from tq.durable.operations.sleep import parse_until
-from tq.durable.operations.wrong_calls import require_await
 from tq.errors import InvalidRequest
 from tq.runtime.frames import caller_frame
 from tq.util.event_loop import current_loop_library
@@ -92,10 +92,14 @@ def first(*candidates: Candidate) -> First:
         raise misplaced_call_error(
             "cannot call `first()` outside a task. To wait for handles elsewhere, use `as_completed()`."
         )
+    for candidate in candidates:
+        if isinstance(candidate, Workflow):
+            candidate._extend()
     if not current_loop_library():
         return run_effects(_race(context, candidates, timers))
     coroutine = arun_effects(_race(context, candidates, timers))
-    return require_await("first", caller_frame(), coroutine)  # type: ignore[return-value]  # See `First.__await__`.
+    require_await(coroutine, "first", caller_frame())
+    return coroutine  # type: ignore[return-value]  # See `First.__await__`.
 
 
 def _parse_timers(candidates: Sequence[object]) -> Timers:

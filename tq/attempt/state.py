@@ -162,6 +162,7 @@ class AttemptState(AttemptInfo):
         "continue_request",
         "early_submissions",
         "function_branch",
+        "function_thread",
         "give_up_on",
         "id_bytes",
         "inputs",
@@ -209,6 +210,7 @@ class AttemptState(AttemptInfo):
         # result. None means that the step has not been looked up yet.
         self.compensated_steps: list[Any] | None = None
         self.function_branch: Any = None  # The trio or asyncio task, or the thread's ID, that runs the task's function.
+        self.function_thread: int | None = None  # The ID of the thread that runs that function or its event loop.
         self.continue_request: ContinueRequest | None = None  # Set by the first call of `continue_as_new`.
         self.may_block = (
             False  # Whether code with this context may block on other tasks (`durable/operations/refused_waits.py`).

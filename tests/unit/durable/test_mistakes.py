@@ -108,7 +108,7 @@ def test_awaitables_that_a_builtin_collects_are_no_mistake() -> None:
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("runtime", ["trio", "asyncio"])
-def test_unawaited_sleep_behind_an_expression_fails_before_the_next_step(runtime: Any) -> None:
+def test_unawaited_sleep_behind_an_expression_pauses_before_the_next_step(runtime: Any) -> None:
     app, calls = App(runtime="trio"), []
 
     @step(name="send")
@@ -124,8 +124,9 @@ def test_unawaited_sleep_behind_an_expression_fails_before_the_next_step(runtime
     with memory_broker() as broker:
         broker.run(app)
         for has_step in (False, True):
-            with pytest.raises(TaskFailed, match="InvalidState"):
-                hasty.submit(has_step).result(timeout=10)
+            handle = hasty.submit(has_step)
+            broker.advance(1)
+            assert "`sleep()` was never awaited" in handle.status().divergence.detail
     assert calls == []
 
 

@@ -411,6 +411,7 @@ def test_reading_after_a_handler_makes_the_error_final() -> None:
 
 
 @pytest.mark.parametrize("reads_in_thread", [False, True])
+@pytest.mark.usefixtures("histories_of_0_15")
 def test_time_that_another_thread_has_used_survives_a_retry(reads_in_thread: bool) -> None:
     app, used, ends = App(), [], []
 

@@ -49,6 +49,7 @@ def new_code():
 @pytest.mark.parametrize(
     ("first_code", "is_overtaken", "expected"), [(new_code, True, True), (new_code, False, True), (bool, False, False)]
 )
+@pytest.mark.usefixtures("histories_of_0_15")
 def test_thread_that_replays_before_a_sleep(first_code, is_overtaken, expected):
     task = Deployment()
     assert task.deploy(sleep_beside(first_code, is_sleep_first=is_overtaken))[0] == WAIT

@@ -23,6 +23,7 @@ import pytest
 
 from tests.unit.durable.deployment import Deployment
 from tq import App, Conflict, Retry, WaitTimeout, now, resource, sleep, step
+from tq.durable.operations.step_arguments import StepArguments
 from tq.model import step_record
 from tq.model.divergence import Action, Cause
 from tq.testing import memory_broker
@@ -127,7 +128,7 @@ async def closed_step(shop):
 
 
 async def early_end_of_list(shop):
-    for call in [shop.do(name) for name in "ab"]:
+    for call in (shop.do(name) for name in "ab"):
         await call
         break
 
@@ -144,12 +145,6 @@ async def race_with_delayed_step(shop):
 
 async def cancelled_step(shop):
     asyncio.create_task(shop.do("a")).cancel()
-
-
-async def early_end_of_literal(shop):
-    for call in [shop.do("a"), shop.do("b"), shop.do("c")]:
-        await call
-        break
 
 
 async def steps_behind_a_failed_one(shop):
@@ -176,7 +171,7 @@ async def plain_function(shop):
 @pytest.mark.parametrize(
     "body",
     [
-        *(closed_step, early_end_of_list, early_end_of_literal, race_with_delayed_step, cancelled_step),
+        *(closed_step, early_end_of_list, race_with_delayed_step, cancelled_step),
         *(steps_behind_a_failed_one, plain_function),
     ],
 )
@@ -232,6 +227,7 @@ class Model(pydantic.BaseModel, extra="allow"):
     items: list[int] = []
     _status: str = "new"
     _client: Any = None
+    _events: list[str] = []
 
     _receipt: str | None = None
     _total: int | None = None
@@ -248,6 +244,16 @@ class Model(pydantic.BaseModel, extra="allow"):
     @cached_property
     def size(self) -> int:
         return len(self.items)
+
+
+@dataclass(frozen=True)
+class Journal:
+    def __post_init__(self) -> None:
+        vars(self)["_events"] = []
+
+    @property
+    def state(self) -> str | None:
+        return vars(self).get("state")
 
 
 class Pair(NamedTuple):
@@ -271,6 +277,12 @@ CHANGES = {
     "private": (Model, lambda value: setattr(value, "_status", "paid")),
     "private that was None": (Model, Model.mark_paid),
     "new private": (Cart, lambda value: setattr(value, "_receipt", {"id": 1})),
+    "cache by hand": (Model, lambda value: value.total),
+    "private object": (Model, lambda value: setattr(value, "_client", object())),
+    "private list": (Model, lambda value: value._events.append("paid")),
+    "private list of a frozen object": (Journal, lambda value: value._events.append("paid")),
+    "deleted attribute": (Journal, lambda value: vars(value).pop("_events")),
+    "property": (Journal, lambda value: vars(value).update(state="paid")),
     "extra": (Model, lambda value: setattr(value, "note", "a")),
     **{
         cls.__name__: (lambda cls=cls: cls(items=[]), lambda value: value.items.append(1))
@@ -317,16 +329,46 @@ def test_copied_rows_stay_shared_within_the_arguments():
     assert seen[0] is seen[1] is seen[2] is not row
 
 
-def test_step_may_fill_the_caches_of_an_argument():
+def test_step_may_fill_a_cached_property():
     @step(name="read")
     async def read(model: Model) -> int:
-        model._client = object()
-        return model.size + model.total
+        return model.size
 
     async def job() -> int:
         return await read(Model(items=[2]))
 
-    assert Deployment().completes(job) == 3
+    assert Deployment().completes(job) == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "path"),
+    [
+        ("nested", "value[0]['a'][0]"),
+        ("row's key", "value[0]['a']"),
+        ("list", "value[0]"),
+        ("set", "value"),
+        ("field", "value.total"),
+        ("Model", "value.items"),
+        ("private that was None", "value._receipt"),
+    ],
+)
+def test_pause_names_the_changed_field(kind, path):
+    create, change = CHANGES[kind]
+
+    @step(name="edit", key="a")
+    async def edit(value: Any) -> None:
+        change(value)
+
+    async def job() -> None:
+        await edit(create())
+
+    assert f"its argument `{path}`" in Deployment().pauses(job).detail
+
+
+def test_path_can_omit_the_keys_of_an_encrypted_argument():
+    arguments = StepArguments(({"ann@example.com": Cart()},), {}, ["carts"], [], is_strict=True)
+    arguments.call(lambda carts: carts["ann@example.com"].items.append(1))
+    assert arguments.find_changed(shows_keys=False) == "carts[...].items"
 
 
 @pytest.mark.parametrize("ending", ["error", "last try", "cancellation"])
@@ -355,7 +397,8 @@ def test_step_that_changes_an_argument_and_fails_pauses(ending, runtime):
     assert (len(calls), shop.effects) == (1, ["charge", "next"])
 
 
-def test_fixed_step_continues_with_its_stored_result():
+@pytest.mark.parametrize("is_from_0_15", [False, True])
+def test_no_deploy_resumes_a_task_whose_step_has_changed_an_argument(is_from_0_15):
     async def changing(order: dict[str, int]) -> int:
         order["total"] -= 10
         return order["total"]
@@ -373,7 +416,34 @@ def test_fixed_step_continues_with_its_stored_result():
     task = Deployment()
     assert task.pauses(version(changing)) == task.pauses(version(changing))
     assert step_record.GUARD_ROW in [row for _time_ms, row in task.rows]
+    if is_from_0_15:
+        add_code_hash(task)
+    task.resolve(Action.SKIP, task.pauses(version(fixed)))
     assert task.completes(version(fixed)) == [90, 100]
+
+
+def add_code_hash(task):
+    """Give the record of a changed argument the form that 0.15.0 stores."""
+    (row,) = [row for row in task.rows if step_record.decode(row[1]).changed_argument]
+    row[1] = step_record.add_extras(row[1], {"changed_argument": ["order", "cpython-315", "0123456789abcdef"]})
+
+
+def test_task_that_a_deploy_has_resumed_in_0_15_continues():
+    @step(name="discount")
+    async def discount(order: dict[str, int]) -> None:
+        order["total"] -= 10
+
+    async def sell() -> None:
+        await discount({"total": 100})
+        await step(name="ship")(_nothing)()
+
+    task = Deployment()
+    task.resolve(Action.SKIP, task.pauses(sell))
+    task.completes(sell)
+    task.rows = [row for row in task.rows if step_record.decode(row[1]).kind is not step_record.Kind.RESOLUTION]
+    assert task.pauses(sell).cause == Cause.CHANGED_VALUE
+    add_code_hash(task)
+    task.completes(sell)
 
 
 @pytest.mark.parametrize("options", [{"frozen": True}, {"eq": False}])
@@ -495,6 +565,7 @@ def test_pause_lets_sibling_steps_finish(mistake, runtime):
 @pytest.mark.parametrize(
     "wrap", [int, str, lambda item: {"id": item}, lambda item: (item, object()), lambda item: [item, 7]]
 )
+@pytest.mark.usefixtures("histories_of_0_15")
 def test_threads_receive_their_own_readings_in_any_order(wrap: Any) -> None:
     rig, items = Deployment(), [0, 1]
 
@@ -514,6 +585,7 @@ def test_threads_receive_their_own_readings_in_any_order(wrap: Any) -> None:
     assert rig.completes(job) == first
 
 
+@pytest.mark.usefixtures("histories_of_0_15")
 def test_threads_that_share_a_list_receive_their_own_readings() -> None:
     rig = Deployment()
 
@@ -574,6 +646,7 @@ def process_item(item: int) -> None: ...
         (True, True, lambda _item: process_item(0), False),  # No record depends on the item.
     ],
 )
+@pytest.mark.usefixtures("histories_of_0_15")
 def test_exchanged_readings_pause_the_task(is_reordered: bool, is_ticking: bool, call: Any, pauses: bool) -> None:
     rig, items = Deployment(), [0, 1]
 
@@ -635,13 +708,14 @@ def check_each_item(take: Callable[[], int | None], _times: dict[int, datetime])
     [
         (stamp_after, False),
         (stamp_after_in_helper, False),
-        (work_until_deadline, False),
-        (stop_at_deadline, False),
+        (work_until_deadline, True),
+        (stop_at_deadline, True),
         (stamp_before, True),
         (check_each_item, True),
     ],
 )
-def test_queue_worker_pauses_only_if_an_item_gets_another_reading(work: Any, pauses: bool) -> None:
+@pytest.mark.usefixtures("histories_of_0_15")
+def test_queue_worker_pauses_if_an_item_may_get_another_reading(work: Any, pauses: bool) -> None:
     rig, items = Deployment(), [0, 1, 2]
 
     def job() -> dict[int, datetime]:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tq import App, Retry, TaskFailed, sleep, step
+from tq import App, Retry, sleep, step
 from tq.testing import MemoryBroker, memory_broker
 
 pytestmark = pytest.mark.usefixtures("unchecked_histories")  # The plain tasks stand for those of earlier releases.
@@ -113,11 +113,13 @@ def test_inserted_step_restarts_a_sleep_only_in_a_plain_task(app: App, broker: M
     assert elapsed_hours(handle) == 10
 
 
-def test_sleep_without_await_fails_the_attempt(app: App, declare: Any, broker: MemoryBroker) -> None:
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_sleep_without_await_pauses_the_task(app: App, declare: Any, broker: MemoryBroker) -> None:
     @declare(name="hasty", retry=Retry(max_attempts=1))
     async def hasty() -> None:
         sleep(HOUR)  # type: ignore[unused-awaitable, unused-ignore]
 
     broker.worker(app)
-    with pytest.raises(TaskFailed, match="InvalidState"):
-        hasty.submit().result(timeout=10)
+    handle = hasty.submit()
+    broker.advance(1)
+    assert "`sleep()` was never awaited" in handle.status().divergence.detail

@@ -52,7 +52,8 @@ H_co = TypeVar("H_co", bound=HandleInterface, covariant=True)
 class WorkflowInterface(Protocol[H_co]):
     """Task calls that have not been submitted yet. ``Workflow`` documents the members."""
 
-    nodes: Nodes
+    @property
+    def nodes(self) -> Nodes: ...
 
     @property
     def app(self) -> AppInterface: ...

@@ -15,6 +15,7 @@ from tq.durable.history.rules import HistorySize, encode_reading
 from tq.durable.history.values import SetCall
 from tq.durable.operations.fingerprints import STEPS, get_secret, seal
 from tq.durable.operations.keys import digest, occurrence_key
+from tq.durable.operations.wrong_calls import refuse_in_thread
 from tq.durable.replay.branches import PREVIOUS_STEP_KEY
 from tq.durable.replay.sequencer import CHECK
 from tq.durable.replay.step_log import StepLog
@@ -35,8 +36,8 @@ def patched(name: str) -> bool:
     Otherwise, the result is True. tq stores the first result, and returns it for every later call with this name in the
     same task. Outside a worker, the result is always True. Do not ``await`` the call.
 
-    Call it before you start threads. If an attempt is interrupted or fails before a slow thread has reached the call,
-    tq cannot tell whether that attempt had the new code, so the result can be False even for a new task.
+    Make the first call with a name before you start threads. The task pauses if another thread makes it, because tq
+    could not tell whether an interrupted attempt had the new code.
 
     A durable task that has received True pauses if it is replayed by code that lacks the call. To retire the call,
     first replace it with ``deprecate_patch``.
@@ -83,6 +84,9 @@ def _look_up_patch(name: str, *, is_deprecated: bool) -> bool:
     step_log = step_log_for_marker(f"{'deprecate_patch' if is_deprecated else 'patched'}({name!r})")
     if step_log is None:
         return True
+    if not (is_deprecated or name in step_log.patches or name in step_log.history.patches):
+        reason = "a replay could not tell whether the thread had passed it. Call it before you start the thread."
+        refuse_in_thread(CURRENT.get(), f"patched({name!r})", reason)
     with step_log.writer.lock:
         if not is_deprecated:
             _note_if_overtaken(step_log, name)

@@ -35,6 +35,7 @@ from tq.durable.operations import stored_defaults
 from tq.durable.operations.continuation import note_cancelled_wait
 from tq.durable.operations.effects import YIELD_TO_LOOP
 from tq.durable.operations.fingerprints import KeyChoice, SortedKeys, append_note, choose_key
+from tq.durable.operations.forgotten_work import check_forgotten
 from tq.durable.operations.keys import digest, occurrence_key
 from tq.durable.operations.pauses import StepFailed, pause_at_stored_outcome
 from tq.durable.operations.submit_records import record_early_submissions
@@ -142,6 +143,7 @@ class DurableOperation(Call):
         # A branch that is left over from the retry check must not start anything.
         if (check := CHECK.get()) is not None and check.is_stopped:
             raise create_stop_error()
+        check_forgotten()
         if context.early_submissions is not None:  # The task submitted tasks before its first step.
             record_early_submissions(context)
         # Enclosing code, such as an AI agent's tool call, may be collecting the names of the operations that it starts.

@@ -39,6 +39,7 @@ from tq.durable.operations import stored_defaults
 from tq.durable.operations.continuation import must_hold_signal
 from tq.durable.operations.effects import Alarm
 from tq.durable.operations.fingerprints import Fingerprint, Fingerprinter
+from tq.durable.operations.forgotten_work import check_forgotten
 from tq.durable.operations.interfaces import SignalInterface
 from tq.durable.operations.keys import digest
 from tq.durable.operations.operation import DurableOperation
@@ -323,6 +324,7 @@ def send(signal: SignalInterface, to: Receiver, value: Any, idempotency_key: str
             return to_bytes("id", receiver)
         return to_bytes("id", sent.id)
 
+    check_forgotten()
     context = context_outside_step()
     if context is None:
         return to_text((yield from request(idempotency_key)))

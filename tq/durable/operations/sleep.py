@@ -10,11 +10,11 @@ from typing import Any
 from tq.calls.effects import Effects, arun_effects, run_effects
 from tq.durable.context import DurableContext
 from tq.durable.operations.effects import async_sleep, flush_step_log
+from tq.durable.operations.forgotten_work import require_await
 from tq.durable.operations.keys import digest
 from tq.durable.operations.operation import DurableOperation
 from tq.durable.operations.refused_waits import context_for_wait
 from tq.durable.operations.waits import Source, watch
-from tq.durable.operations.wrong_calls import require_await
 from tq.errors import InvalidRequest
 from tq.model import step_record
 from tq.model.step_record import Kind, StepRecord
@@ -41,7 +41,7 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
 
     Raises:
         InvalidRequest: ``until`` is not a valid duration, or is a ``datetime`` without a time zone.
-        InvalidState: The function was called inside a step, or on an event loop without ``await``.
+        InvalidState: The function was called inside a step.
 
     Example:
         ```python
@@ -60,7 +60,9 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
         Event().wait(seconds)  # Nothing sets this event.
         return _CompletedAwaitable()
     if current_loop_library():
-        return require_await("sleep", caller_frame(), arun_effects(_sleep_durably(context, for_ms, until_ms)))
+        coroutine = arun_effects(_sleep_durably(context, for_ms, until_ms))
+        require_await(coroutine, "sleep", caller_frame())
+        return coroutine
     run_effects(_sleep_durably(context, for_ms, until_ms))
     return _CompletedAwaitable()
 

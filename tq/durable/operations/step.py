@@ -23,11 +23,12 @@ from tq.calls.nodes import NodeTask
 from tq.calls.outer_decorators import note_declaration
 from tq.client.task_records import Retry
 from tq.durable.context import CURRENT, DurableContext
+from tq.durable.operations.forgotten_work import require_await
 from tq.durable.operations.step_call import StepCall, StepIdentity, StepKey
 from tq.durable.operations.step_limits import StepLimits
 from tq.durable.operations.step_tries import TryPolicy, run_tries
 from tq.durable.operations.undo import check_undo
-from tq.durable.operations.wrong_calls import check_awaited, check_not_dropped
+from tq.durable.operations.wrong_calls import check_not_dropped
 from tq.durable.replay.branches import Branch, current_branch, enter_thread
 from tq.durable.replay.call_sites import CallSite, current_site
 from tq.errors import InvalidRequest, InvalidState, NotInHandler
@@ -160,7 +161,7 @@ class BaseStep[**P, R]:
         return StepLimits(context, self.identity.name, bound) if bound else None
 
     def _call_async(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, R]:
-        """Return the coroutine for an async step call. Refuse the call if the code discards it without ``await``."""
+        """Return the coroutine for an async step call."""
         context = CURRENT.get(None)
         if context is None:
             return self._run(args, kwargs)
@@ -169,11 +170,10 @@ class BaseStep[**P, R]:
         current_branch()
         # Such a separate task does not have the caller on its stack.
         site = current_site() if context.step_log is not None and context.step_log.is_rerun else None
-        token, caller = object(), caller_frame(2)
-        coroutine = self._run(args, kwargs, site, token, sys.exception())
-        is_discarded = check_awaited(context, self.identity.name, caller, coroutine)
-        if not is_discarded and context.channel is not None and CURRENT_STEP.get() is None:
-            context.ensure_step_log().unstarted_steps.add(token, coroutine, self.identity.name, caller)
+        coroutine = self._run(args, kwargs, site, sys.exception())
+        require_await(coroutine, self.identity.name, caller_frame(2), is_step=True)
+        if context.channel is not None and CURRENT_STEP.get() is None:
+            context.ensure_step_log()  # The submissions that precede the step's start belong to the history too.
         return coroutine
 
     async def _run(
@@ -181,12 +181,9 @@ class BaseStep[**P, R]:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
         site: CallSite | None = None,
-        token: object = None,
         handled_error: BaseException | None = None,
     ) -> R:
         """Return an async step's recorded outcome, or else await its function. See ``BlockingStep``."""
-        if (running := CURRENT.get(None)) is not None and running.step_log is not None:
-            running.step_log.unstarted_steps.note_start(token)
         context = self._recording_context()
         if context is None:
             if (limits := self._bind_limits(args, kwargs)) is not None:
@@ -195,7 +192,7 @@ class BaseStep[**P, R]:
                 return await self.function(*args, **kwargs)  # type: ignore[no-any-return]
         if (log := OWN_STEP_LOG.get()) is not None and (shield := log.find_shield()) is not None:
             with shield:
-                return await self._run(args, kwargs, site, None, handled_error)
+                return await self._run(args, kwargs, site, handled_error)
         try:
             call = self._create_call(context, args, kwargs)
             call.site, call.inherited_error = site, handled_error or call.inherited_error

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import copy
 import enum
-import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -19,14 +18,12 @@ from datetime import tzinfo
 from inspect import GEN_CREATED, getattr_static, getgeneratorstate, unwrap
 from itertools import chain, islice
 from operator import is_, length_hint
-from types import CodeType, GeneratorType
+from types import GeneratorType
 from typing import TYPE_CHECKING, Any, Final
 
 from tq.durable.operations.keys import digest
 from tq.durable.operations.pauses import pause_at_changed_value
 from tq.durable.replay.call_sites import CallSite
-from tq.runtime.code_hash import hash_code
-from tq.runtime.lazy_attributes import may_fill_cache
 from tq.serialization.pydantic_models import is_model
 from tq.serialization.roundtrip import field_names
 from tq.verdicts import Fatal
@@ -35,6 +32,7 @@ if TYPE_CHECKING:
     from tq.durable.replay.step_log import StepLog
 
 SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
+PATH_CHARS_MAX: Final = 200
 RESOURCE_PARTS_MAX: Final = 100  # The attributes or items of each resource that count as resources too.
 _MAPPINGS: Final = (dict, defaultdict, OrderedDict, Counter)
 _SHARED_PACKAGES: Final = ("tq", "pydantic_ai")
@@ -102,13 +100,18 @@ class StepArguments:
         args = [latest.get(index, value) for index, value in enumerate(self._args)]
         return function(*args, **{name: latest.get(name, value) for name, value in self._kwargs.items()})
 
-    def find_changed(self) -> str | None:
-        """Return the name of an argument that the latest try has changed, if the history enforces that."""
+    def find_changed(self, *, shows_keys: bool) -> str | None:
+        """Return the part of an argument that the latest try has changed, if the history enforces that.
+
+        A dict's keys can be confidential, so the path contains them only with ``shows_keys``.
+        """
         for slot, value in self._latest.items() if self._is_strict else ():
+            path: str | None = ""
             with suppress(RuntimeError, KeyError):  # A try that has timed out may still be changing the value.
-                if _is_same(self._originals[slot], value):
-                    continue
-            return slot if isinstance(slot, str) else self._names[slot] if slot < len(self._names) else "*args"
+                path = _find_change(self._originals[slot], value, shows_keys)
+            if path is not None:
+                name = slot if isinstance(slot, str) else self._names[slot] if slot < len(self._names) else "*args"
+                return (name + path)[:PATH_CHARS_MAX]
         return None
 
 
@@ -178,7 +181,12 @@ def _copy_fields(value: Any, fields: Mapping[str, Any], copies: _Copies) -> Any:
     if cls.__eq__ is object.__eq__ or "_sa_instance_state" in getattr(value, "__dict__", ()):
         raise _NotData
     members = {name: _copy(item, copies) for name, item in fields.items() if item is not _UNSET}
-    if cls.__hash__ is not None and all(item is fields[name] for name, item in members.items()):
+    attributes = {}
+    for name, item in _read_other_attributes(value, fields).items():
+        with suppress(_NotData, RecursionError):  # A client, or a reference to the object itself, stays shared.
+            if (copied_item := _copy(item, copies)) is not item:
+                attributes[name] = copied_item
+    if cls.__hash__ is not None and not attributes and all(item is fields[name] for name, item in members.items()):
         return value  # It is frozen.
     copied = copy.copy(value)
     extra = copied.__pydantic_extra__ if is_model(cls) else None
@@ -187,6 +195,8 @@ def _copy_fields(value: Any, fields: Mapping[str, Any], copies: _Copies) -> Any:
             extra[name] = item
         elif item is not fields[name]:
             object.__setattr__(copied, name, item)
+    for name, item in attributes.items():
+        (vars(copied) if name in vars(copied) else copied.__pydantic_private__)[name] = item
     return copied
 
 
@@ -199,23 +209,43 @@ def _read_fields(value: Any) -> dict[str, Any] | None:
     return None if names is None else {name: getattr(value, name, _UNSET) for name in names}
 
 
-def _is_same(original: Any, value: Any) -> bool:
+def _read_other_attributes(value: Any, fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an object's attributes that are neither fields nor the values of a ``cached_property``."""
+    attributes = {**getattr(value, "__dict__", {}), **(getattr(value, "__pydantic_private__", None) or {})}
+    return {name: item for name, item in attributes.items() if name not in fields and not _is_cached(value, name)}
+
+
+def _is_cached(value: Any, name: str) -> bool:
+    # Django and Werkzeug have their own classes with this name.
+    return any(cls.__name__ == "cached_property" for cls in type(getattr_static(type(value), name, None)).__mro__)
+
+
+def _find_change(original: Any, value: Any, shows_keys: bool) -> str | None:
+    """Return the path of the first difference, such as ``.lines[0]``. It is empty if the value itself differs."""
     if original is value:
-        return True
+        return None
     cls = type(original)
     if cls is not type(value):
-        return False
+        return ""
     if cls in (list, deque) or issubclass(cls, tuple):
-        return len(original) == len(value) and (
-            _are_untouched_rows(original, value) or all(map(_is_same, original, value, strict=False))
-        )
-    if cls not in _MAPPINGS:
-        if (fields := _read_fields(original)) is None:
-            return (original == value) is True
-        if _has_new_attribute(original, value, fields):
-            return False
-        original, value = fields, _read_fields(value)
-    return bool(original.keys() == value.keys()) and all(_is_same(item, value[key]) for key, item in original.items())
+        if len(original) != len(value):
+            return ""
+        if _are_untouched_rows(original, value):
+            return None
+        pairs: Iterable[tuple[Any, tuple[Any, Any]]] = enumerate(zip(original, value, strict=False))
+        form = "[{}]"
+    else:
+        form = "[{!r}]" if shows_keys else "[...]"
+        if cls not in _MAPPINGS:
+            if (fields := _read_fields(original)) is None:
+                return None if (original == value) is True else ""
+            original, form = fields | _read_other_attributes(original, fields), ".{}"
+            value = (_read_fields(value) or {}) | _read_other_attributes(value, fields)
+        pairs = ((key, (original.get(key, _UNSET), value.get(key, _UNSET))) for key in {**original, **value})
+    for key, (old, new) in pairs:
+        if old is not new and (path := _find_change(old, new, shows_keys)) is not None:
+            return form.format(key) + path
+    return None
 
 
 def _are_untouched_rows(originals: Iterable[Any], rows: Iterable[Any]) -> bool:
@@ -227,64 +257,24 @@ def _are_untouched_rows(originals: Iterable[Any], rows: Iterable[Any]) -> bool:
     )
 
 
-def _has_new_attribute(original: Any, value: Any, fields: Mapping[str, Any]) -> bool:
-    """Return whether an attribute that is not a field was assigned on the copy, other than to fill a cache."""
-    before = _read_attributes(original)
-    for name, item in _read_attributes(value).items():
-        is_lazy = name.startswith("_") and before.get(name) is None and _is_cache(type(value), name, item)
-        is_cached_property = hasattr(getattr_static(type(value), name, None), "__get__")
-        if name in fields or is_lazy or is_cached_property:
-            continue
-        if name not in before or not _is_same(before[name], item):
-            return True
-    return False
-
-
-def _is_cache(cls: type, name: str, item: Any) -> bool:
-    """Return whether a private attribute holds no data, or is set by a method that also reads it."""
-    try:
-        _copy(item, _Copies({}))
-    except Exception:  # noqa: BLE001  # It is a client or the like, as for an argument.
-        return True
-    members = [member for base in cls.__mro__ for member in vars(base).values()]
-    codes = [_code_of(member.fget if isinstance(member, property) else member) for member in members]
-    return any(may_fill_cache(code, name) for code in codes if code is not None)
-
-
-def _read_attributes(value: Any) -> dict[str, Any]:
-    return {**getattr(value, "__dict__", {}), **(getattr(value, "__pydantic_private__", None) or {})}
-
-
 # ---- The record of a change --------------------------------------------------------------------------
 
 
-def describe_change(argument: str, function: Callable[..., Any]) -> list[str]:
-    """Return the field ``changed_argument`` for the outcome of a step that has changed this argument."""
-    code = _code_of(function)
-    return [argument, sys.implementation.cache_tag or "", "" if code is None else hash_code(code)]
-
-
-def pause_if_unfixed(
-    step_log: StepLog, key: bytes, name: str, change: Sequence[str], function: Callable[..., Any]
-) -> None:
-    """Pause the task at a step that has changed an argument, unless its function has been edited since."""
-    argument, interpreter, code_hash = change
-    _argument, current_interpreter, current_hash = describe_change(argument, function)
-    # Another version of Python compiles the same source differently.
-    if interpreter == current_interpreter and code_hash and current_hash and code_hash != current_hash:
+def pause_at_change(step_log: StepLog, key: bytes, name: str, change: Sequence[str], function: Any) -> None:
+    """Pause the task at a step that has changed an argument, until an operator accepts that the change is lost."""
+    path, _interpreter, code_hash = change
+    # 0.15.0 stored a hash of the step's code, and let the task continue once that code had been edited.
+    entries = (entry for attempt in step_log.history.attempts for entry in attempt.required.values())
+    if code_hash and any(entry.first_record.after == key for entry in entries):
         return
-    code = _code_of(function)
+    code = getattr(unwrap(function), "__code__", None)
     site = "" if code is None else f" at {CallSite(str(function.__module__), code.co_filename, code.co_firstlineno)}"
     problem = (
-        f"step `{name}`{site} has changed its argument `{argument}`, which a replay cannot repeat. Copy the argument "
-        "in the step, and return the new value. This task then continues with the stored outcome and the unchanged "
-        "argument"
+        f"step `{name}`{site} has changed its argument `{path}`, which a replay cannot repeat. Copy the argument in "
+        "the step and return the new value, or use `cached_property` for a cache. No deploy resumes this task. To "
+        "continue with the stored outcome and the unchanged argument, resolve with `skip`"
     )
     pause_at_changed_value(step_log, digest(b"changed argument\0", key), name, problem)
-
-
-def _code_of(function: Any) -> CodeType | None:
-    return getattr(unwrap(function), "__code__", None)
 
 
 # ---- Files and iterators -----------------------------------------------------------------------------

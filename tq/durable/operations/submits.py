@@ -43,6 +43,7 @@ from tq.client.sync_client import Client
 from tq.durable.context import CURRENT, DurableContext, context_outside_step
 from tq.durable.operations.effects import despite_cancellation
 from tq.durable.operations.fingerprints import Fingerprint, Fingerprinter, fingerprint_nodes, history_keys
+from tq.durable.operations.forgotten_work import check_forgotten
 from tq.durable.operations.interfaces import AnyWorkflow, HandleInterface, WorkflowInterface
 from tq.durable.operations.keys import digest, submit_key
 from tq.durable.operations.merged_submits import submit_merged
@@ -126,6 +127,8 @@ def _submit_workflow[H: HandleInterface](workflow: WorkflowInterface[H], by: Att
     - The calling task has a step history, or the workflow has a compensation. The submission is recorded in the
       history, so that a replay gets the same handle back.
     """
+    nodes = workflow.nodes  # This counts as the workflow's use, which excuses its alternatives.
+    check_forgotten()
     context = context_outside_step()
     if context is None:
         if (running := CURRENT.get(None)) is not None:
@@ -136,7 +139,7 @@ def _submit_workflow[H: HandleInterface](workflow: WorkflowInterface[H], by: Att
                 if step_log.is_dry_run:
                     return workflow.handle_for([Submitted(bytes(limits.ID_BYTES), "", None) for _ in workflow.nodes])
         return workflow.handle_for((yield from _send_new_workflow(workflow, workflow.new_ids(), by)))
-    if context.step_log is None and not any(map(_get_undo, workflow.nodes)):
+    if context.step_log is None and not any(map(_get_undo, nodes)):
         ids = workflow.new_ids()
         fingerprint = fingerprint_nodes(workflow.nodes, submit_key)
         outcomes = yield from _send_new_workflow(workflow, ids, by)
@@ -583,6 +586,7 @@ def _submit_batch(
     app: AppInterface, specs: list[TaskSpec], calls: list[TaskCall], atomic: bool
 ) -> Effects[list[Submitted]]:
     """Submit a batch and return each task's outcome. The three cases of ``_submit_workflow`` apply here too."""
+    check_forgotten()
     context = context_outside_step() if specs else None
     if context is None:
         return (yield from _send_specs(app, specs, calls, atomic))

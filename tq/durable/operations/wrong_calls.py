@@ -1,11 +1,10 @@
-"""Stops a task at a call that would skip or repeat work, such as a step without ``await``."""
+"""Stops a task at a call that would skip or repeat work, such as a direct call of a task."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterator
+import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
-from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 from tq.attempt.logger import warn
@@ -15,7 +14,6 @@ from tq.durable.context import CURRENT, DurableContext, context_outside_step
 from tq.durable.operations.pauses import pause_at
 from tq.durable.replay.branches import STARTED_OPERATIONS
 from tq.errors import InvalidState
-from tq.runtime.discarded_result import Discarded, is_result_discarded, notify_if_dropped
 from tq.util.running_task import CURRENT_STEP
 from tq.util.warn_once import OnceLogger
 from tq.verdicts import Stopped
@@ -33,7 +31,6 @@ def refuse(
     message: str,
     site: CallSite | None = None,
     *,
-    can_raise: bool = True,
     is_discarded: bool = False,
 ) -> None:
     """Stop a task at a mistake in its call of ``name``. ``site`` defaults to the application's current line.
@@ -47,71 +44,31 @@ def refuse(
     is_replayed = step_log is not None and CURRENT_STEP.get() is None
     if step_log is not None and is_replayed and step_log.history.is_strict:
         # A blocking call cannot wait for running steps, so a task group would cancel them at every try on a timer.
-        is_bug = can_raise and not is_discarded and not step_log.is_idle()
+        is_bug = not is_discarded and not step_log.is_idle()
         if pause_at(step_log, name, error, site=site, is_bug=is_bug) and context.channel is not None:
             context.channel.suspend(context)
-        if can_raise and (step_log.is_idle() or not is_discarded):
+        if step_log.is_idle() or not is_discarded:
             raise Stopped
-    elif can_raise and (step_log is None or step_log.history.is_strict):
+    elif step_log is None or step_log.history.is_strict:
         raise error
     else:
         _OLD_MISTAKES.warn((context.type, name, site), "tq: in task %s at %s, %s", context.type, site, message)
 
 
-def pause_until_deploy(context: DurableContext, name: str, message: str) -> NoReturn:
+def pause_until_deploy(context: DurableContext, name: str, message: str, site: CallSite | None) -> NoReturn:
     """Pause a task at a mistake in code that is not replayed, where each try on a timer would repeat its effects."""
     is_paused = pause_at(
-        context.ensure_step_log(), name, misplaced_call_error(message), site=current_site(), is_bug=True
+        context.ensure_step_log(), name, misplaced_call_error(message), site=site or current_site(), is_bug=True
     )
     if is_paused and context.channel is not None:
         context.channel.suspend(context)
     raise Stopped
 
 
-def check_awaited(context: DurableContext, name: str, caller: FrameType, coroutine: Coroutine[Any, Any, Any]) -> bool:
-    """Refuse the call if ``caller`` discards the coroutine of the step ``name``. Return whether it may do so."""
-    discarded = is_result_discarded(caller)
-    if discarded is Discarded.YES:
-        coroutine.close()
-        refuse(context, name, _describe_unawaited(name), is_discarded=True)
-    elif discarded is Discarded.PERHAPS:
-        notify_if_dropped(caller, coroutine, partial(refuse, context, name, _describe_unawaited(name), can_raise=False))
-    return discarded is not Discarded.NO
-
-
-def check_all_awaited(context: DurableContext) -> None:
-    """Refuse to complete a task whose function has returned without awaiting one of its steps."""
-    if context.step_log is not None and (forgotten := context.step_log.unstarted_steps.find_forgotten()) is not None:
-        refuse(context, forgotten.name, _describe_unawaited(forgotten.name), forgotten.site)
-
-
-def _describe_unawaited(name: str) -> str:
-    return f"step {name} was never awaited, so it did not run. Write `await {name}(...)` in an `async def` function."
-
-
-def require_await[T](name: str, caller: FrameType, coroutine: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
-    """Return the coroutine of the function ``name``, or raise ``InvalidState`` if ``caller`` is about to discard it.
-
-    If that is uncertain, and the coroutine is then discarded, the attempt fails before it runs another step.
-    """
-    discarded = is_result_discarded(caller)
-    if discarded is Discarded.NO:
-        return coroutine
-    message = (
-        f"`{name}()` was called without `await` in {caller.f_code.co_qualname}, so the task would not wait. On an "
-        f"event loop, write `await {name}(...)`."
-    )
-    if discarded is Discarded.YES:
-        coroutine.close()
-        raise misplaced_call_error(message)
-    notify_if_dropped(caller, coroutine, partial(_fail_attempt, message))
-    return coroutine
-
-
-def _fail_attempt(message: str) -> None:
-    writer = CURRENT.get().ensure_step_log().writer
-    with writer.lock:
-        writer.fail_attempt(InvalidState(message))
+def refuse_in_thread(context: DurableContext, call: str, reason: str) -> None:
+    """Pause the task if the caller is not the function's own thread. A history of 0.15.0 or earlier allows the call."""
+    if context.function_thread not in (None, threading.get_ident()) and context.ensure_step_log().history.has_shields:
+        refuse(context, call, f"cannot call `{call}` in a thread that the task has started, because {reason}")
 
 
 # ---- Direct calls of tasks ---------------------------------------------------------------------------

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from copy import copy
 from functools import cache
 
 import pytest
@@ -28,6 +29,7 @@ def keep_all():
     return kept.extend(map(invoice.task, range(3)))
 
 cached = cache(flow)
+default = invoice.task(1)
 
 class Service:
     async def run(self):  # The event loop resumes a coroutine through a method with this name.
@@ -53,7 +55,7 @@ class Billing:
 
         total = app.task(name="total")(lambda counts: sum(counts))
         names = {"invoice": invoice, "total": total, "approval": app.promise("approval", bool), "effects": effects}
-        names |= {"group": group, "cache": cache, "asyncio": asyncio, "kept": [], "__name__": "billing"}
+        names |= {"group": group, "cache": cache, "copy": copy, "asyncio": asyncio, "kept": [], "__name__": "billing"}
         names["load"] = step(name="load")(lambda: None)
         lines = ["load()" if kind == "plain with a step" else "pass", "effects.append('bill')", *body.splitlines()]
         head = f"{'async ' * ('await' in body)}def bill(){'' if result == 'object' else f' -> {result}'}:"
@@ -91,6 +93,24 @@ class Billing:
         "try:\n  call = invoice.task(1)\n  call.options(delay=1)\n  call.submit()\nexcept Exception:\n  pass",
         "try:\n  await aflow()\nexcept Exception:\n  pass",
         "try:\n  flow()\nexcept BaseException:\n  return 1",
+        "job = flow()\nif effects:\n  return None\nreturn job",
+        "def later():\n  job.submit()\nkept.append(later)\njob = flow()",
+        "global job\njob = flow()",
+        "kept.append(flow())",
+        "keep_all()",
+        "cached()",
+        "_ = invoice.task(1)",
+        "calls = [invoice.task(n) for n in range(3)]\nreturn len(calls)",
+        "calls = [invoice.task(n) for n in range(3)]\njob = group(calls)",
+        "job = flow()\ntry:\n  {}['a']\nexcept KeyError:\n  pass",
+        "plans = {n: [invoice.task(n)] for n in range(3)}",
+        "job = flow()\njob.name, job.is_empty, repr(job)",
+        "job = flow()\njob = None\ninvoice.submit(1)",
+        "job = flow()\njob = None\ninvoice.submit_many([(1,)])",
+        "job = flow()\njob = None\nreturn invoice.task(1)",
+        "one, two = invoice.task(1), invoice.task(2)\ntwo.close()",
+        "cycle = [flow()]\ncycle.append(cycle)",
+        "await asyncio.to_thread(flow)\nawait asyncio.sleep(0.01)",
     ],
 )
 def test_discarded_workflow_ends_a_plain_task_at_its_first_attempt(body):
@@ -115,17 +135,22 @@ def test_discarded_workflow_ends_a_plain_task_at_its_first_attempt(body):
         ("group([])", 0),
         ("one = invoice.task(1)\nmany = flow()\nreturn one", 1),
         ("one = invoice.task(1)\nmany = flow()\none.submit()", 1),
-        ("job = flow()\nif effects:\n  return None\nreturn job", 0),
-        ("for n in range(3):\n  if n:\n    job.submit()\n  job = invoice.task(n)", 2),
+        ("for n in range(3):\n  if n:\n    job.submit()\n  job = invoice.task(n)\njob.close()", 2),
+        ("invoice.task(1).close()", 0),
+        ("return {'a': invoice.task(1), 'b': flow()}['a']", 1),
+        ("one = invoice.task(1)\nreturn {'a': one, 'b': flow()}['a']", 1),
+        ("job = flow()\njob = invoice.task(1)\nreturn job", 1),
+        ("one = invoice.task(1)\nboth = one.then(invoice)\nreturn one", 1),
+        ("calls = [invoice.task(1), invoice.task(2)]\ncalls.pop()\nreturn group(calls)", 1),
+        ("for job in [invoice.task(n) for n in range(3)]:\n  break\nreturn job", 1),
+        ("job = flow()\nreturn default", 1),
+        ("return copy(flow())", 3),
+        ("try:\n  group([invoice.task(1), invoice.task('a')])\nexcept Exception:\n  pass", 0),
+        ("try:\n  invoice.task(1).then(None)\nexcept Exception:\n  pass", 0),
+        ("def plan():\n  job = flow()\n  raise KeyError\ntry:\n  plan()\nexcept KeyError:\n  pass", 0),
         ("for job in [invoice.task(n) for n in range(3)]:\n  job.submit()", 3),
         ("[invoice.task(n).submit() for n in range(3)]", 3),
         ("try:\n  job = flow()\nfinally:\n  job.submit()", 3),
-        ("def later():\n  job.submit()\nkept.append(later)\njob = flow()", 0),
-        ("global job\njob = flow()", 0),
-        ("kept.append(flow())", 0),
-        ("keep_all()", 0),
-        ("cached()", 0),
-        ("_ = invoice.task(1)", 0),
     ],
 )
 def test_correct_task_completes(body, runs):
@@ -133,6 +158,48 @@ def test_correct_task_completes(body, runs):
     with inline(billing.app):
         billing.bill.submit().result()
     assert len(billing.effects) == 1 + runs
+
+
+@pytest.mark.parametrize("kind", ["plain", "durable", "step", "plain with a step"])
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "approval.task()",
+        "if effects:\n  flow()",
+        "job.then(invoice)",
+        "[invoice.task(n) for n in range(3)]",
+        "invoice.task(1) if effects else invoice.task(2)",
+        "if approval.task():\n  pass",
+    ],
+)
+def test_statement_that_only_builds_a_workflow_stops_at_its_line(statement, kind):
+    billing = Billing(f"job = flow()\n{statement}\neffects.append('pay')\njob.submit()", kind)
+    with memory_broker() as broker:
+        broker.run(billing.app)
+        handle = billing.bill.submit()
+        broker.advance(1)
+        status = handle.status()
+    assert (status.state == "dead", status.divergence is None) == (kind == "plain",) * 2
+    assert set(billing.effects) == {"bill"}
+
+
+@pytest.mark.parametrize(
+    "block",
+    ["try:\n  flow()\nfinally:\n  effects.append('exit')", "with exits:\n  flow()", "with exits:\n  flow()\n  1"],
+)
+def test_stop_never_skips_the_exit_of_a_block(block):
+    setup = "from contextlib import ExitStack\nexits = ExitStack()\nexits.callback(effects.append, 'exit')"
+    billing = Billing(f"{setup}\n{block}\ninvoice.submit(1)")
+    with inline(billing.app), pytest.raises(TaskFailed, match="discards"):
+        billing.bill.submit().result()
+    assert billing.effects == ["bill", "exit"]
+
+
+def test_batch_that_forgets_a_workflow_fails():
+    billing = Billing("pass")
+    batch = billing.app.batch_task(name="batch", size=2)(lambda items: [len([billing.bill.task()]) for _ in items])
+    with inline(billing.app), pytest.raises(TaskFailed, match="discards"):
+        batch.submit(1).result()
 
 
 def test_task_that_raises_before_it_submits_keeps_its_error_and_attempts():

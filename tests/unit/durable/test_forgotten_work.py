@@ -1,0 +1,237 @@
+"""A coroutine that is never awaited stops its task, and so does a call that only the function's own thread may make."""
+
+import asyncio
+import gc
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
+from textwrap import indent
+
+import anyio
+import pytest
+
+from tests.unit.durable.deployment import Deployment
+from tq import App, anow, first, now, patched, sleep, step
+from tq.durable.operations import now as now_module
+from tq.model.divergence import Cause
+from tq.testing import memory_broker
+
+pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+
+HELPERS = """
+async def cool_off():
+    await sleep(86_400)
+
+async def notify():
+    await mail.asubmit()
+
+async def fail(*calls):
+    raise KeyError
+
+async def later(call):
+    await anyio.sleep(10)
+    await call
+"""
+
+
+def run(body, kind="durable", runtime="asyncio", *, is_cancelled=False):
+    """Run a task with the statements ``body``, and return its status and effects."""
+    app, effects = App(runtime=runtime), []
+
+    @step(name="do")
+    async def do(name: str) -> None:
+        effects.append(name)
+
+    names = {"do": do, "effects": effects, "mail": app.task(name="mail")(lambda: effects.append("mail"))}
+    names |= {"approval": app.promise("approval", bool), "shipped": app.signal("shipped", str), "__name__": "shop"}
+    names |= {"asyncio": asyncio, "anyio": anyio, "gc": gc, "suppress": suppress, "sleep": sleep, "first": first}
+    exec(f"{HELPERS}\nasync def sell():\n{indent(body, '  ')}", names)
+    function = names["sell"]
+    if kind == "step":
+        in_step = step(name="sell")(function)
+
+        async def function() -> None:
+            await in_step()
+
+    names["task"] = sell = (app.task if kind == "plain" else app.durable_task)(name="sell")(function)
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = sell.submit()
+        broker.advance(30)
+        if is_cancelled:
+            assert handle.status().divergence
+            handle.cancel()
+            broker.advance(30)
+        return handle.status(), effects
+
+
+@pytest.mark.parametrize("runtime", ["asyncio", "trio"])
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        "cool_off()",
+        "shipped.areceive()",
+        "approval.task().aresult()",
+        "match first(approval.task(), 60):\n  case 0, False:\n    return",
+        "if not approval.task().aresult():\n  return",
+        "_ = do('a')\n_ = None",
+        "list(map(do, 'ab'))",
+        "anyio.sleep(60)",
+        "with suppress(KeyError):\n  await fail()\ncool_off()",
+        "async def branch():\n  cool_off()\nasync with anyio.create_task_group() as tasks:\n  tasks.start_soon(branch)",
+    ],
+)
+def test_unawaited_coroutine_pauses_before_the_next_step(mistake, runtime):
+    status, effects = run(f"{mistake}\nawait do('pay')", runtime=runtime)
+    assert ("was never awaited" in status.divergence.detail, effects) == (True, [])
+
+
+@pytest.mark.parametrize("mistake", ["sleep(60)", "first(approval.task(), 60)", "do('a')", "cool_off()"])
+def test_statement_without_await_stops_at_its_line(mistake):
+    status, effects = run(f"ready = mail.task()\n{mistake}\neffects.append('pay')\nreturn ready")
+    line = HELPERS.count("\n") + 4
+    assert (f"<string>:{line}:" in status.divergence.detail, effects) == (True, [])
+
+
+@pytest.mark.parametrize("kind", ["plain", "step"])
+@pytest.mark.parametrize("mistake", ["mail.asubmit()", "notify()", "handle = mail.task().asubmit()"])
+def test_code_that_is_not_replayed_runs_only_once(mistake, kind):
+    status, effects = run(f"effects.append('sell')\n{mistake}", kind)
+    assert (status.state == "dead", status.divergence is None, effects) == (kind == "plain", kind == "plain", ["sell"])
+
+
+def test_leak_of_a_library_does_not_stop_a_plain_task():
+    assert run("asyncio.sleep(0)", "plain")[0].state == "completed"
+
+
+def test_task_does_not_continue_as_new_without_its_work():
+    status, _effects = run("_ = cool_off()\n_ = None\ntask.continue_as_new()")
+    assert "was never awaited" in status.divergence.detail
+
+
+def test_paused_task_still_cleans_up():
+    status, effects = run(
+        "await do('a')\ntry:\n  cool_off()\n  await do('b')\nfinally:\n  await do('z')", is_cancelled=True
+    )
+    assert (status.state, effects) == ("cancelled", ["a", "z"])
+
+
+@pytest.mark.parametrize("runtime", ["asyncio", "trio"])
+@pytest.mark.parametrize(
+    "program",
+    [
+        "cool_off().close()",
+        "first(approval.task(), 60).close()",
+        "with suppress(KeyError):\n  await fail(do('a'), notify())",
+        "with suppress(KeyError):\n  [do('a'), notify(), await fail()]",
+        "try:\n  call = notify()\n  await fail()\n  await call\nexcept KeyError:\n  pass",
+        "with suppress(KeyError):\n  for call in [fail(), do('a')]:\n    try: await call\n    except OSError: pass",
+        "with suppress(KeyError):\n  await fail({n: (n, do(str(n))) for n in range(100)})",
+        "with anyio.move_on_after(1):\n  await later(do('a'))",
+        "with anyio.move_on_after(1):\n  await later(mail.task())",
+        "with anyio.move_on_after(1):\n  await later(mail.task().aresult())",
+        "async with anyio.create_task_group() as g:\n  g.start_soon(later, notify())\n  g.cancel_scope.cancel()",
+        "call = anyio.sleep(0)\nawait sleep(10)\nawait call",
+        "cycle = [cool_off()]\ncycle.append(cycle)\ndel cycle\ngc.collect(0)",
+    ],
+)
+def test_coroutine_that_is_closed_or_left_behind_does_not_count(program, runtime):
+    status, effects = run(f"{program}\nawait do('pay')", runtime=runtime)
+    assert (status.state, effects) == ("completed", ["pay"])
+    gc.collect(1)  # Python warns about the unused coroutines here, and not in a later test.
+
+
+@step
+async def work() -> None: ...
+
+
+@pytest.mark.usefixtures("histories_of_0_15")
+def test_history_of_0_15_replays_its_unused_coroutines():
+    def version(count):
+        async def job() -> None:
+            for call in [work() for _ in range(count)]:
+                await call
+                break
+            await work()
+
+        return job
+
+    task = Deployment()
+    task.completes(version(1))
+    task.completes(version(2))
+    assert "was never awaited" in Deployment().pauses(version(2)).detail
+
+
+# ---- Other threads -----------------------------------------------------------------------------------
+
+
+def in_thread(function):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(copy_context().run, function).result()
+
+
+def run_job(function, declare="durable_task"):
+    app = App(runtime="asyncio")
+    job = getattr(app, declare)(name="job")(function)
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = job.submit()
+        broker.advance(1)
+        return handle.status()
+
+
+def caught(function):
+    with suppress(Exception):
+        function()
+
+
+def new_code():
+    return patched("p")
+
+
+@pytest.mark.parametrize(
+    "call", [now, new_code, lambda: asyncio.run(anow()), lambda: caught(now), lambda: in_thread(new_code)]
+)
+def test_call_in_another_thread_pauses(call):
+    divergence = Deployment().pauses(lambda: in_thread(call))
+    assert (divergence.cause, "in a thread that the task has started" in divergence.detail) == (Cause.ERROR, True)
+
+
+@pytest.mark.parametrize("call", [now, new_code])
+def test_call_in_a_thread_of_a_coroutine_pauses(call):
+    async def job() -> None:
+        await anyio.to_thread.run_sync(call)
+
+    assert "in a thread that the task has started" in run_job(job).divergence.detail
+
+
+@pytest.mark.parametrize(
+    "job",
+    [
+        lambda: in_thread(step(now)) is not None,
+        lambda: step(name="read")(lambda: in_thread(now) is not None)(),
+        lambda: new_code() and in_thread(new_code),
+        lambda: asyncio.run(anow()) is not None,
+    ],
+)
+def test_thread_may_read_in_a_step_and_repeat_a_patch(job):
+    assert run_job(job).state == "completed"
+
+
+def test_plain_task_may_call_patched_in_its_own_thread():
+    assert run_job(new_code, "task").state == "completed"
+
+
+def test_reading_that_an_old_worker_has_added_to_a_new_history_is_replayed(monkeypatch):
+    task = Deployment()
+    task.now = 1_000
+    task.completes(lambda: str(now()))
+
+    def job() -> list[str]:
+        return [str(now()), str(in_thread(now))]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(now_module, "refuse_in_thread", lambda *_arguments: None)
+        times = task.completes(job)
+    task.now += 1_000
+    assert task.completes(job) == times

@@ -1,0 +1,112 @@
+"""What CPython reveals about an object while it frees it: that it was never awaited, and which statement dropped it.
+
+A finalizer cannot raise, so ``raise_after_statement`` does that for it.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+import threading
+import warnings
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from itertools import batched, islice
+from opcode import opmap
+from types import CodeType, CoroutineType, FrameType
+from typing import Any, Final
+
+from tq.runtime.capability import Capability
+from tq.runtime.monitoring import find_tool_id
+
+_INSTRUCTION_BYTES: Final = 2
+_REPORT: Final = "_warn_unawaited_coroutine"
+_phases: Final = OrderedDict.fromkeys(["start", "stop"])  # The cycle collector's latest phase is last.
+_pending: Final[dict[int, tuple[CodeType, BaseException]]] = {}  # The errors to raise, by thread ID.
+
+
+def watch_unawaited(callback: Callable[[CoroutineType[Any, Any, Any]], None]) -> None:
+    """Call ``callback`` whenever Python warns that a coroutine was never awaited.
+
+    The public alternative is a process-wide warning filter, which test runners and applications reset.
+    """
+    warn = vars(warnings)[_REPORT]
+
+    def report(coroutine: CoroutineType[Any, Any, Any]) -> None:
+        callback(coroutine)
+        warn(coroutine)
+
+    vars(warnings)[_REPORT] = report
+
+
+def watch_collections() -> None:
+    """Make ``is_collecting`` work."""
+    # A callback that is written in Python could swallow an interrupt that is meant for a task.
+    gc.callbacks.append(_phases.move_to_end)  # type: ignore[arg-type]  # The second argument is a dict, so it is true.
+
+
+def is_collecting() -> bool:
+    """Return whether the cycle collector is running, which it does at times that have nothing to do with the code."""
+    return [*_phases][-1] == "start"
+
+
+def is_discarding(frame: FrameType) -> bool:
+    """Return whether the frame is throwing a value away, as it does with the result of an expression statement."""
+    return frame.f_code.co_code[frame.f_lasti] == opmap["POP_TOP"]
+
+
+def is_in_statement(frame: FrameType, offset: int) -> bool:
+    """Return whether the instruction at ``offset`` belongs to the expression that a frame is discarding."""
+    statement, inner = (_find_span(frame.f_code, each) for each in (frame.f_lasti, offset))
+    has_no_span = not statement[0][0]  # That is so where the branches of a conditional expression meet.
+    return offset < frame.f_lasti and (has_no_span or (statement[0] <= inner[0] and inner[1] <= statement[1]))
+
+
+def raise_after_statement(frame: FrameType, error: BaseException) -> None:
+    """Raise ``error`` in the calling thread's frame, as soon as that has discarded its value.
+
+    Nothing is raised after the last statement of a ``try`` or ``with`` block, because that would skip the block's exit.
+    """
+    code, offset, tool_id = frame.f_code, frame.f_lasti, find_tool_id()
+    if tool_id is not None and _find_handler(code, offset) == _find_handler(code, offset + _INSTRUCTION_BYTES):
+        _pending[threading.get_ident()] = code, error
+        sys.monitoring.register_callback(tool_id, sys.monitoring.events.INSTRUCTION, _raise_pending)
+        sys.monitoring.set_local_events(tool_id, code, sys.monitoring.events.INSTRUCTION)
+
+
+def _raise_pending(code: CodeType, _offset: int) -> None:
+    thread_id = threading.get_ident()
+    if thread_id in _pending and _pending[thread_id][0] is code:
+        _, error = _pending.pop(thread_id)
+        if all(other is not code for other, _ in list(_pending.values())) and (tool_id := find_tool_id()) is not None:
+            sys.monitoring.set_local_events(tool_id, code, 0)
+        raise error
+
+
+def _find_span(code: CodeType, offset: int) -> tuple[tuple[int, int], tuple[int, int]]:
+    """Return the line and column at which an instruction's source text starts, and those at which it ends."""
+    line, end_line, column, end_column = next(islice(code.co_positions(), offset // _INSTRUCTION_BYTES, None))
+    return (line or 0, column or 0), (end_line or 0, end_column or 0)
+
+
+def _find_handler(code: CodeType, offset: int) -> int | None:
+    """Return where the code continues after an exception at ``offset``, or None if the exception leaves it."""
+    entries = batched(_read_numbers(code.co_exceptiontable), 4, strict=True)
+    index = offset // _INSTRUCTION_BYTES
+    return next((target for start, size, target, _depth in entries if start <= index < start + size), None)
+
+
+def _read_numbers(table: bytes) -> Iterator[int]:
+    number = 0
+    for byte in table:  # Each byte has six bits of a number, and a seventh that is set if another byte follows.
+        number = number << 6 | byte & 0x3F
+        if not byte & 0x40:
+            yield number
+            number = 0
+
+
+UNAWAITED: Final = Capability(
+    "detect forgotten work",
+    "A forgotten `await` or `return` can skip work without stopping its task.",
+    lambda: callable(vars(warnings)[_REPORT]) and find_tool_id() is not None,
+)
