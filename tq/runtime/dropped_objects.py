@@ -50,6 +50,11 @@ def is_collecting() -> bool:
     return [*_phases][-1] == "start"
 
 
+def attributes_of(objects: list[object]) -> list[object]:
+    """Return what these objects refer to, without running a property or a proxy's code."""
+    return gc.get_referents(*objects)
+
+
 def is_discarding(frame: FrameType) -> bool:
     """Return whether the frame is throwing a value away, as it does with the result of an expression statement."""
     return frame.f_code.co_code[frame.f_lasti] == opmap["POP_TOP"]

@@ -131,6 +131,7 @@ def test_paused_task_still_cleans_up():
         "with anyio.move_on_after(1):\n  await later(mail.task())",
         "with anyio.move_on_after(1):\n  await later(mail.task().aresult())",
         "async with anyio.create_task_group() as g:\n  g.start_soon(later, notify())\n  g.cancel_scope.cancel()",
+        "calls = asyncio.Queue()\ncalls.put_nowait(do('a'))\nwith suppress(KeyError):\n  await fail()",
         "call = anyio.sleep(0)\nawait sleep(10)\nawait call",
         "cycle = [cool_off()]\ncycle.append(cycle)\ndel cycle\ngc.collect(0)",
     ],
@@ -139,6 +140,13 @@ def test_coroutine_that_is_closed_or_left_behind_does_not_count(program, runtime
     status, effects = run(f"{program}\nawait do('pay')", runtime=runtime)
     assert (status.state, effects) == ("completed", ["pay"])
     gc.collect(1)  # Python warns about the unused coroutines here, and not in a later test.
+
+
+@pytest.mark.parametrize("work", ["mail.task()", "do('b')"])
+def test_branch_that_is_cancelled_at_the_end_may_hold_work(work):
+    status, effects = run(f"backup = asyncio.create_task(later({work}))\nawait do('a')\nbackup.cancel()")
+    assert (status.state, effects) == ("completed", ["a"])
+    gc.collect(1)
 
 
 @step

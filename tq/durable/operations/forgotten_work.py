@@ -31,17 +31,25 @@ from tq.durable.operations.wrong_calls import pause_until_deploy, refuse
 from tq.durable.replay.branches import current_asyncio_tasks
 from tq.errors import InvalidState
 from tq.runtime import dropped_objects
-from tq.runtime.frames import caller_frame, frame_of, frames_from, location_of, module_of, variables_of
+from tq.runtime.frames import (
+    caller_frame,
+    caller_locations,
+    frame_of,
+    frame_running,
+    location_of,
+    module_of,
+    variables_of,
+)
 from tq.runtime.monitoring import listen
-from tq.util.event_loop import current_loop_library
+from tq.util.event_loop import current_loop_library, current_loop_task
 from tq.util.running_task import CURRENT_STEP, is_in_durable_function
 from tq.verdicts import Fatal, Stopped
-lazy from tq.durable.replay.call_sites import CallSite, current_site
+lazy from tq.durable.replay.call_sites import CallSite, current_site, is_application_module
 
-CALLERS_MAX: Final = 12  # Through this many functions, a workflow can be returned to the statement that discards it.
+CALLERS_MAX: Final = 8  # Through this many functions, a workflow can be returned to the statement that discards it.
 NESTING_MAX: Final = 4  # How deep in collections and coroutines an exception can leave work behind.
 SMALL_ITEMS_MAX: Final = 16  # A larger collection is searched only if its first or last item is work.
-_COLLECTIONS: Final = (list, tuple, dict, set, deque)
+_HOLDERS: Final = frozenset(map(id, (list, tuple, dict, set, deque, CoroutineType)))  # A class may be unhashable.
 
 type _Coroutine = CoroutineType[Any, Any, Any]
 type _Calls = tuple[tuple[int, int], ...]  # For each caller, the ID of its code and the offset of its call.
@@ -121,7 +129,7 @@ class Ledger:
             prepared.submit()
         elif self.unused:
             _leave_behind(result, coroutines=False)  # The serializer explains how to return it.
-        if self.drop is None and self.unused and not self.has_submitted:
+        if self.drop is None and self.unused and not self.has_submitted and not any(self._list_branches().values()):
             self.drop = [*self.unused.values()][-1].describe()
         if self.drop is None and self.coroutines:
             self.drop = self._find_unstarted()
@@ -145,15 +153,15 @@ class Ledger:
         existing = [each for reference in list(self.coroutines) if (each := reference()) is not None]
         if not (unstarted := [each for each in existing if _is_unstarted(each)]):
             return None
-        branches = {task.get_coro(): task for task in current_asyncio_tasks() if self._has_started(task)}
+        branches = self._list_branches()
         # An unfinished branch may hold any coroutine, and may be about to receive its cancellation.
-        forgotten = (
-            each for each in unstarted if (not branches[each].cancelling() if each in branches else not branches)
-        )
+        forgotten = (each for each in unstarted if (not branches[each] if each in branches else not branches))
         return next((_describe_coroutine(each) for each in forgotten), None)
 
-    def _has_started(self, task: Any) -> bool:
-        return task.get_context().get(_LEDGER) is self and task is not sys.modules["asyncio"].current_task()
+    def _list_branches(self) -> dict[object, bool]:
+        """Return whether each unfinished asyncio task that the call has started is being cancelled, by coroutine."""
+        own = [task for task in current_asyncio_tasks() if task.get_context().get(_LEDGER) is self]
+        return {task.get_coro(): task.cancelling() > 0 for task in own if task is not current_loop_task()}
 
 
 def check_forgotten() -> None:
@@ -246,7 +254,7 @@ class Prepared:
         _install()
         self._context, self._call, self._name = context, call, name
         self._watch = weakref.ref(workflow, self._on_drop)
-        calls = tuple(map(location_of, islice(frames_from(caller_frame(2)), CALLERS_MAX)))
+        calls = caller_locations(3, CALLERS_MAX)
         ledger = self._ledger = _find_ledger()
         if ledger is None or not ledger.is_open:
             self._origin = _Origin(current_site(), calls)
@@ -388,11 +396,15 @@ def _on_unawaited(coroutine: _Coroutine) -> None:
 def _on_raise(code: CodeType, _offset: int, error: BaseException) -> None:
     if (ledger := _LEDGER.get()) is None or type(error) in (StopIteration, StopAsyncIteration):
         return
-    frame = next(each for each in frames_from(caller_frame()) if each.f_code is code)
+    is_on_loop = current_loop_library() is not None
+    if not (is_on_loop or ledger.unused):
+        return
+    frame = frame_running(code)
     ledger.raising.update([location_of(frame)])  # The operands of the unfinished expression are freed next.
-    if current_loop_library():
-        for value in list(variables_of(frame).values()):
-            _leave_behind(value, workflows=False)
+    if is_on_loop:
+        for value in _list_held(frame):
+            if id(type(value)) in _HOLDERS:
+                _leave_behind(value, workflows=False)
 
 
 def _on_handled(code: CodeType, _offset: int, _error: BaseException) -> None:
@@ -405,8 +417,16 @@ def _on_unwind(code: CodeType, _offset: int, _error: BaseException) -> None:
         return
     ledger.raising.pop(id(code), None)
     if ledger.unused:
-        for value in list(variables_of(caller_frame()).values()):
+        for value in _list_held(frame_running(code)):
             _leave_behind(value)
+
+
+def _list_held(frame: FrameType) -> list[object]:
+    """Return a frame's variables. In the application's code, add their attributes, such as the items of a queue."""
+    values = list(variables_of(frame).values())
+    if is_application_module(module_of(frame)):
+        values += dropped_objects.attributes_of([each for each in values if id(type(each)) not in _HOLDERS])
+    return values
 
 
 def _leave_behind(value: Any, depth: int = NESTING_MAX, *, coroutines: bool = True, workflows: bool = True) -> bool:
@@ -419,14 +439,17 @@ def _leave_behind(value: Any, depth: int = NESTING_MAX, *, coroutines: bool = Tr
         if (frame := frame_of(value)) is not None:
             _leave_behind(list(variables_of(frame).values()), depth)
         return True
-    if cls not in _COLLECTIONS:
+    if id(cls) not in _HOLDERS:
         return workflows and (prepared := _find_prepared(value)) is not None and prepared.excuse()
-    if not depth:
+    if not depth or not value:
         return False
 
     def search(items: Any) -> bool:
-        found = [_leave_behind(each, depth - 1, coroutines=coroutines, workflows=workflows) for each in items]
-        return any(found)
+        found = False
+        for each in items:
+            if workflows or id(type(each)) in _HOLDERS:
+                found |= _leave_behind(each, depth - 1, coroutines=coroutines, workflows=workflows)
+        return found
 
     items = value.values() if cls is dict else value
     try:
