@@ -1,30 +1,58 @@
-"""Predicts whether a task's deadline can pass before its retry, in which case no worker sees the task die."""
+"""Compares the backoff after a failed attempt with the task's deadline, and with its schedule's next run."""
 
 from __future__ import annotations
 
+import enum
+import math
 from typing import NamedTuple
 
 from tq.model.task_options import Retry
 from tq.system import Clock
 
 
+class Decision(enum.Enum):
+    """What was determined about an error before it has ended its attempt (``tq/durable/retries.py``)."""
+
+    PROMISED = enum.auto()  # `will_retry` has returned True.
+    BEFORE_NEXT_RUN = enum.auto()  # Only tq has asked, and has kept the task's `finally` blocks open.
+    AFTER_NEXT_RUN = enum.auto()
+    AFTER_DEADLINE = enum.auto()
+    FINAL = enum.auto()
+
+
+class Delays(NamedTuple):
+    """The delay before a retry, in milliseconds. Only the broker chooses the jitter."""
+
+    shortest: float
+    nominal: float
+    longest: float
+
+
 class Backoff(NamedTuple):
-    """The backoff that follows if this attempt of a task with a deadline fails."""
+    """The retry policy of a task whose retries have a time limit.
+
+    Attributes:
+        deadline, next_run: Unix timestamps, or None.
+        granted_checkpoint: The checkpoint with which the attempt started.
+    """
 
     policy: Retry
-    attempt: int
-    deadline: float
+    deadline: float | None
+    next_run: float | None
+    granted_checkpoint: bytes | None
     clock: Clock
 
-    def may_miss_deadline(self, retry_after_ms: int | None) -> bool:
-        """Return whether the deadline can pass before the next attempt is due. Only the broker chooses the jitter."""
-        wait_ms = self._longest_ms() if retry_after_ms is None else retry_after_ms
-        return (self.clock.wall_ms() + wait_ms) / 1000 >= self.deadline
-
-    def _longest_ms(self) -> float:
+    def delays(self, attempt: int, retry_after_ms: int | None) -> Delays:
+        """Return the delay after this attempt, which is ``retry_after_ms`` if the task has chosen one."""
+        if retry_after_ms is not None:
+            return Delays(retry_after_ms, retry_after_ms, retry_after_ms)
         policy = self.policy
         try:
-            backoff_ms = min(policy.cap_ms, policy.base_ms * (policy.factor_milli / 1000) ** (self.attempt - 1))
+            nominal = min(policy.cap_ms, policy.base_ms * (policy.factor_milli / 1000) ** (attempt - 1))
         except OverflowError:
-            backoff_ms = policy.cap_ms if policy.base_ms else 0
-        return backoff_ms * (1 + policy.jitter_milli / 1000)
+            nominal = policy.cap_ms if policy.base_ms else 0
+        spread = nominal * policy.jitter_milli / 1000
+        return Delays(nominal - spread, nominal, nominal + spread)
+
+    def ms_until(self, time: float | None) -> float:
+        return math.inf if time is None else round(time * 1000) - self.clock.wall_ms()

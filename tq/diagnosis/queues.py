@@ -73,6 +73,10 @@ def check_queue(
     if queue.diverged:
         yield from _check_pauses(queue, is_embedded=is_embedded)
     yield from _check_failing_steps(queue)
+    for group in queue.more.get("bugs", []):
+        yield rules.RETRIED_BUG.find(
+            queue.name, **{field: group[field] for field in ("count", "type", "error", "example")}
+        )
     for group in queue.more.get("stuck_cleanups", []):
         yield rules.STUCK_CLEANUP.find(queue.name, cause=SENTENCES[f"cleanup.{group['obstacle']}"], **group)
     for view in queue.more.get("shared_keys", ()):
@@ -83,7 +87,9 @@ def check_queue(
         yield finding
     yield from _check_limited(queue)
     for view in queue.more.get("blocked_schedules", ()):
-        if view["is_repeated"] or view["age"] > BLOCKING_RUN_AGE_MAX_S:
+        if view.get("is_retrying"):
+            yield rules.SCHEDULE_RETRYING.find(view["run"], count=1, name=view["name"], age=view["age"])
+        elif view["is_repeated"] or view["age"] > BLOCKING_RUN_AGE_MAX_S:
             yield rules.SCHEDULE_BLOCKED.find(
                 view["run"], count=1, name=view["name"], state=view["state"], age=view["age"]
             )

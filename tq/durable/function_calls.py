@@ -19,7 +19,7 @@ from copy import copy
 from functools import partial
 from typing import Any, Final, cast
 
-from tq.durable.context import CURRENT, DurableContext, is_last_attempt, will_retry
+from tq.durable.context import CURRENT, DurableContext, is_last_attempt
 from tq.durable.history.entries import AttemptHistory
 from tq.durable.operations.continuation import ContinueAsNew
 from tq.durable.operations.pauses import pause_instead_of_failing
@@ -28,6 +28,7 @@ from tq.durable.replay.branches import enter_function
 from tq.durable.replay.sequencer import CHECK
 from tq.durable.replay.step_log import StepLog
 from tq.durable.replay.warnings import warn_vanished_error
+from tq.durable.retries import may_resume
 from tq.util.event_loop import current_loop_task
 from tq.verdicts import Fatal, Stopped, deciding, parts_of
 lazy from tq.durable.replay.interrupter import Interrupter
@@ -225,7 +226,7 @@ class _Run:
                 log.sequencer.matcher.unmatched.clear()
             log.check_end(ending.error)
             pause_instead_of_failing(context, ending.error, self._give_up_on)
-            if will_retry(context, log.errors.original_of(ending.error)):
+            if may_resume(context, log.errors.original_of(ending.error)):
                 return True
             log.is_rehearsal = log.is_dry_run = True
             self.findings.give_up()
@@ -305,7 +306,7 @@ class _Run:
         may_pause = log.rule.pause_on is not None or log.size.compensations > 0
         if error is None:
             return may_pause or not is_last_attempt(context)
-        return (may_pause and not isinstance(deciding(error), Fatal)) or will_retry(context, error)
+        return (may_pause and not isinstance(deciding(error), Fatal)) or may_resume(context, error)
 
 
 def _end_unwinding(log: StepLog, ending: _Ending, *, is_from_cleanup: bool) -> None:

@@ -12,13 +12,14 @@ from typing import Final
 from tq import limits
 from tq.attempt.checkpoints import afetch_page, fetch_page
 from tq.attempt.outcomes import MISMATCHED, STOPPED_OUTCOME, PermanenceCheck, is_futile, outcome_of_error
-from tq.durable.context import DurableContext, ends_at_final_error, is_last_attempt, outcome_of_attempt
+from tq.durable.context import DurableContext, has_used_attempts
 from tq.durable.function_calls import acall_function, call_function
 from tq.durable.replay.branches import enter_function
 from tq.durable.replay.cancellations import track_timeouts, track_trio_timeouts
 from tq.durable.replay.step_errors import RERUN_ADVICE, ErrorPause
 from tq.durable.replay.step_log import StepLog
 from tq.durable.replay.warnings import warn_snooze_after_final_error
+from tq.durable.retries import apply_decision, classify_error, ends_at_final_error
 from tq.model import handover_record, step_record
 from tq.model.enums import CANCELLED, COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, SNOOZE, WAIT
 from tq.model.legacy_text import REPLAYED_ERROR
@@ -82,7 +83,7 @@ def fail_run(
     # A step's error reaches the task as a copy of the stored error. The `give_up_on` predicate, which decides whether a
     # failure is permanent, needs the original exception with all its attributes.
     original = step_log.errors.original_of(error)
-    kind, body = outcome_of_attempt(original, context, give_up_on)
+    kind, body = classify_error(original, context, give_up_on)
     if kind == SNOOZE:  # The function may decide differently next time, so this snooze is only reported.
         with step_log.writer.lock:
             failed_step = name or step_log.errors.final_step_behind(error)
@@ -94,7 +95,10 @@ def fail_run(
             failure = failure._replace(facts=(failure.facts or FailureFacts())._replace(is_replayed=True))
             if not failure.is_permanent and ends_at_final_error(context, error):
                 failure = failure._replace(is_permanent=True, retry_after_ms=None, is_unmet=False)
-        body = _account_for_awaited_tasks(failure, error, context).encode()
+        failure = apply_decision(context, error, _account_for_waits(failure, error, step_log))
+        if _is_last(context, failure):
+            _record_failed_tasks(error, step_log)
+        body = failure.encode()
     return original, AttemptOutcome(kind, body)
 
 
@@ -169,7 +173,7 @@ def _record_end(context: DurableContext, step_log: StepLog, outcome: AttemptOutc
         step_log.record_failed_attempt(is_last=False)  # The fix may be in the step that has raised the error.
     has_succeeded = kind in (COMPLETE, CONTINUE, FOLLOW)  # It returned a result or a workflow, or continues as new.
     if not has_succeeded and not step_log.is_stopping and not context.cancelled:
-        is_last = kind == FAIL and (FailureBody.decode(body).is_permanent or is_last_attempt(context))
+        is_last = kind == FAIL and _is_last(context, FailureBody.decode(body))
         step_log.record_failed_attempt(is_last=is_last)
         if not step_log.is_checked:
             # Such a history has no record that lists what to retry. A step whose latest record is a try runs again.
@@ -206,27 +210,30 @@ def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome
     return outcome
 
 
-def _account_for_awaited_tasks(failure: FailureBody, error: BaseException, context: DurableContext) -> FailureBody:
-    """Return the failure to report for a durable task, and record the failures of the tasks that it awaited.
+def _is_last(context: DurableContext, failure: FailureBody) -> bool:
+    return failure.is_permanent or bool(failure.is_last) or has_used_attempts(context)
 
-    If the task fails only because those tasks have failed, the failure is permanent, since an automatic retry would
+
+def _account_for_waits(failure: FailureBody, error: BaseException, step_log: StepLog) -> FailureBody:
+    """Return the failure to report for a durable task, given the outcomes of its waits.
+
+    If the task fails only because awaited tasks have failed, the failure is permanent, since an automatic retry would
     raise the same errors. ``is_unmet`` then tells the broker that retrying the awaited tasks could still help, unless
     one of them failed deliberately, as with ``Fatal``.
     """
-    step_log = context.step_log
-    assert step_log is not None
-    causes = step_log.waits.failures_causing(error)
     if step_log.waits.is_from_waits(error):
-        is_final = any(cause.is_final for cause in causes)
+        is_final = any(cause.is_final for cause in step_log.waits.failures_causing(error))
         failure = failure._replace(is_permanent=True, retry_after_ms=None, is_unmet=None if is_final else True)
     with step_log.writer.lock:
         if step_log.errors.has_expired_wait(error):  # A retry would not wait again, and would only delay the cleanup.
             failure = failure._replace(is_permanent=True, retry_after_ms=None)
-    # The task will not run again by itself. Record which awaited tasks failed, so that a manual retry retries them
-    # first.
-    if failure.is_permanent or is_last_attempt(context):
-        # Include the awaited tasks that have failed, but whose errors the function never received.
-        undelivered = step_log.waits.undelivered_failures() if causes else []
-        for record in [*[cause.record for cause in causes if cause.record is not None], *undelivered]:
-            step_log.append(record, continues=False)
     return failure
+
+
+def _record_failed_tasks(error: BaseException, step_log: StepLog) -> None:
+    """Record which awaited tasks have caused the task's last failure, so that a manual retry retries them first."""
+    causes = step_log.waits.failures_causing(error)
+    # Include the awaited tasks that have failed, but whose errors the function never received.
+    undelivered = step_log.waits.undelivered_failures() if causes else []
+    for record in [*[cause.record for cause in causes if cause.record is not None], *undelivered]:
+        step_log.append(record, continues=False)

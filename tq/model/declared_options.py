@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from tq import limits
 from tq.errors import InvalidRequest
+from tq.model.enums import DEFAULT_ATTEMPTS_HEADER
 from tq.model.task_spec import FIELD_OF, Spec, encode_with, options_of, parse
 
 EXPLICIT_HEADER: Final = "tq-explicit"
@@ -47,7 +48,9 @@ class DeclaredOptions:
     """The options of one task type. Raises a ``TqError`` unless ``template`` is a valid encoded task."""
 
     def __init__(self, template: bytes, computed: Collection[str]) -> None:
-        self.spec = parse(template)
+        headers = dict((spec := parse(template)).headers)
+        self.has_default_attempts = headers.pop(DEFAULT_ATTEMPTS_HEADER, None) is not None
+        self.spec = spec._replace(headers=tuple(headers.items()))
         self.computed = computed
         self.changed = [option for option in _FIELDS if _has(self.spec, option)]
         """The options whose declared value is not the default."""

@@ -25,6 +25,8 @@ GRANT_BATCH: Final = 11
 """The fence of the first item of the task's batch. A batch of one item does not have this field."""
 GRANT_WATCHED: Final = 12
 """An encoded ``hooks.WatchedTask``, which the leader adds."""
+GRANT_NEXT_RUN: Final = 13
+"""The log time of the scheduled run that the task's retries must not block, which the leader adds."""
 
 # Every item that a worker sends about an attempt starts with [id, fence].
 ITEM_ID: Final = 0
@@ -40,13 +42,14 @@ STEP_ITEM_UNDO: Final = 4
 COMPLETE_CONTENT_TYPE: Final = 0
 COMPLETE_RESULT: Final = 1
 
-# The body of FAIL: [error, is_permanent, retry_after_ms | None, is_unmet?, facts?, is_shared?].
+# The body of FAIL: [error, is_permanent, retry_after_ms | None, is_unmet?, facts?, is_shared?, is_last?].
 FAIL_ERROR: Final = 0
 FAIL_IS_PERMANENT: Final = 1
 FAIL_RETRY_AFTER_MS: Final = 2
 FAIL_IS_UNMET: Final = 3
 FAIL_FACTS: Final = 4
 FAIL_IS_SHARED: Final = 5
+FAIL_IS_LAST: Final = 6
 
 # The error of an attempt: [type, message, traceback].
 ERROR_TYPE: Final = 0

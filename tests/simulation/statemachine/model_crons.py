@@ -16,7 +16,7 @@ from tq.statemachine.schedules import crons
 from tq.store.txn import ReadTxn
 
 if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model
+    from tests.simulation.statemachine.model import Model, Task
 
 DEFAULTS = {
     "zone": "UTC",
@@ -152,14 +152,16 @@ class Crons:
         is_waiting = task.state is State.WAITING and task.reason not in ("asleep", "diverged", "cleanup")
         return is_waiting or bool(task.successor_wait and not task.fence)
 
-    def yields(self, id: bytes) -> bool:
-        """Return whether a run is only waiting for a retry of the default policy."""
-        task = self.model.tasks[id]
-        outcomes = [what for _fence, _attempt, what in task.history if what != "stale"]
-        is_in_backoff = task.state is State.SCHEDULED and task.attempt > 0 and outcomes[-1] in ("failed", "timed_out")
-        is_overrunning = any(overrun.spec.id == id for overrun in self.model.overruns)
-        has_progress = task.checkpoint is not None or bool(task.step_log)
-        return is_in_backoff and task.has_default_policy and not has_progress and not is_overrunning
+    def blocks_next_run(self, task: Task, due: int) -> bool:
+        """Return whether a run's retry of the default policy at this time would block the next run."""
+        cron = self.crons.get(dict(task.spec.headers).get("tq-cron", ""))
+        if cron is None or task.spec.id not in cron["live"] or not (is_active(cron) and cron["aimed"]):
+            return False
+        overlap, holds_key = cron["plan"]["overlap"], task.spec.unique is not None and task.spec.unique_ms is None
+        has_progress = (task.checkpoint and task.checkpoint[0] == task.fence) or (task.step_log and task.attempt == 1)
+        if not task.has_default_policy or has_progress or task.undos or task.unwinding or cron["next"] is None:
+            return False
+        return due >= cron["next"] and (overlap in ("skip", "queue") or (overlap == "allow" and holds_key))
 
     def run(self, command: c.CronRun) -> Any:
         def do(cron: dict[str, Any]) -> TqError | None:
@@ -189,12 +191,7 @@ class Crons:
             return "moved"
         overlap = cron["plan"]["overlap"]
         behind = [] if overlap == "allow" else self.unfinished_runs(cron)
-        started = [id for id in behind if not self.is_queued(id)]
-        is_queued = started != behind
-        if (overlap == "skip" or (overlap == "queue" and is_queued)) and started and all(map(self.yields, started)):
-            for id in started:
-                self.model.to_final(self.model.tasks[id], State.DEAD, "attempts")
-            behind, is_queued = self.unfinished_runs(cron), False
+        is_queued = any(map(self.is_queued, behind))
         if behind:
             tasks = [self.model.tasks[id] for id in behind]
             if overlap == "skip" or is_queued:

@@ -51,7 +51,7 @@ def task_defaults() -> str:
         ("Time limit of an attempt or a task", "None", "`timeout`, `deadline`, `expires_in`"),
         ("Attempts", limits.ATTEMPTS_DEFAULT, "`Retry(max_attempts=)`"),
         (
-            "Attempts in a step's `Retry()`, in a `map` or after a programming error",
+            "Attempts in a step's `Retry()`, in a `map` or after a step's final error",
             limits.ATTEMPTS_SHORT,
             "`Retry(max_attempts=)`",
         ),

@@ -4,7 +4,20 @@ from __future__ import annotations
 
 import pytest
 
-from tq import App, Conflict, Fatal, InvalidRequest, Retry, Snooze, TaskFailed, WaitTimeout, current, group, step
+from tq import (
+    App,
+    Conflict,
+    Fatal,
+    InvalidRequest,
+    NotInHandler,
+    Retry,
+    Snooze,
+    TaskFailed,
+    WaitTimeout,
+    current,
+    group,
+    step,
+)
 from tq.cli.commands.cluster import fetch_problems
 from tq.client.notices import FAILURES_LOGGER, Notices
 from tq.testing import inline, memory_broker
@@ -107,52 +120,88 @@ class OwnError(TypeError):
     pass
 
 
-@pytest.mark.parametrize("retry", [None, FAST])
+def list_problems(broker):
+    return {each.code: each for each in fetch_problems(broker.client, broker.client.cluster_status())}
+
+
+@pytest.mark.parametrize(
+    "error", [NameError, ModuleNotFoundError, OwnError, lambda: ExceptionGroup("", [OSError(), AttributeError()])]
+)
+def test_a_programming_error_gets_all_attempts(broker, error):
+    call, calls = declare(error, retry=FAST)
+    broker.run(call.app)
+    call.submit()
+    broker.run_until_done()
+    assert calls == expect(20)
+
+
+@pytest.mark.parametrize(("error", "is_reported"), [(NameError, True), (ModuleNotFoundError, True), (KeyError, False)])
+def test_doctor_reports_the_first_programming_error_until_a_retry_succeeds(broker, error, is_reported):
+    app, errors = App(), [error]
+
+    @app.task(name="call", retry=Retry(backoff_base=60))
+    def call() -> None:
+        if errors:
+            raise errors.pop()
+
+    broker.run(app)
+    handle = call.submit()
+    broker.advance(15)
+    problem = list_problems(broker).get("bug")
+    assert (problem is not None) == is_reported
+    if problem:
+        assert (error.__name__ in problem.text, problem.command) == (True, f"tq explain {handle.id}")
+    broker.advance(90)
+    assert (handle.status().state, list_problems(broker)) == ("completed", {})
+
+
+@pytest.mark.parametrize("retry", [None, FIVE])
 @pytest.mark.parametrize(
     "error",
-    [
-        NameError,
-        ModuleNotFoundError,
-        AttributeError,
-        OwnError,
-        lambda: InvalidRequest(""),
-        lambda: ExceptionGroup("", [OSError(), TypeError()]),
-    ],
+    [lambda: InvalidRequest(""), lambda: NotInHandler(""), lambda: ExceptionGroup("", [OSError(), InvalidRequest("")])],
 )
-def test_a_programming_error_gets_five_attempts_each_time(broker, error, retry):
+def test_a_call_that_tq_has_rejected_is_not_retried(broker, error, retry):
     call, calls = declare(error, retry=retry)
     broker.run(call.app)
     handle = call.submit()
     with pytest.raises(TaskFailed):
         handle.result()
-    assert "programming error" in handle.explain().why
-    broker.client.retry(handle.id)
-    broker.run_until_done()
-    assert calls == 2 * expect(5, 20)
+    assert (handle.status().reason, [answer for _attempts, answer in calls]) == ("futile", [False])
+    assert "tq rejected a call" in handle.explain().why
 
 
-@pytest.mark.parametrize("place", ["declaration", "submission", "queue"])
-def test_a_programming_error_gets_the_attempts_that_were_set(broker, place):
-    twenty = Retry(max_attempts=20, backoff_base=0.01, factor=1)
-    call, calls = declare(TypeError, retry=twenty if place == "declaration" else None)
-    broker.run(call.app)
-    broker.client.set_queue("default", retry=twenty if place == "queue" else None)
-    (call.options(retry=twenty) if place == "submission" else call).submit()
-    broker.run_until_done()
-    assert calls == expect(20)
+def test_a_hook_and_a_compensation_keep_their_attempts_after_a_rejected_call(broker):
+    app, calls = App(), []
+
+    def reject(name: str) -> None:
+        calls.append(name)
+        if calls.count(name) < 3:
+            raise InvalidRequest("")
+
+    @app.durable_task(name="order")
+    def order() -> None:
+        step(name="reserve", undo=release)(lambda: None)()
+        raise Fatal("declined")
+
+    release = app.task(name="release")(lambda: reject("undo"))
+    app.on_finished(order, queue="default", name="hook")(lambda task: reject("hook"))
+    broker.run(app)
+    order.submit()
+    broker.advance(300)
+    assert calls == 3 * ["undo"] + 3 * ["hook"]
 
 
-def test_a_batch_with_a_programming_error_spares_its_other_items(broker):
+def test_a_batch_with_a_rejected_call_spares_its_other_items(broker):
     app = App()
 
     @app.batch_task(name="save", size=4, give_up_on=KeyError)
     def save(items: list[int]) -> None:
         if 2 in items:
-            raise TypeError
+            raise InvalidRequest("")
 
     broker.run(app)
     handles = save.submit_many([(item,) for item in range(4)])
-    broker.advance(HOUR / 4)
+    broker.advance(60)
     assert [handle.status().state for handle in handles] == ["completed", "completed", "dead", "completed"]
 
 
@@ -185,66 +234,6 @@ def test_a_map_has_five_attempts_unless_they_are_set(broker, declared, of_queue,
 
 
 @pytest.mark.parametrize(
-    ("kind", "is_replaced"),
-    [
-        ("failure", True),
-        ("timeout", True),
-        ("own policy", False),
-        ("queue's policy", False),
-        ("steps", False),
-        ("checkpoint", False),
-        ("snooze", False),
-        ("snooze after a failure", False),
-        ("overlap=queue", True),
-        ("overlap=allow", False),
-    ],
-)
-def test_a_scheduled_run_in_its_default_backoff_yields_to_the_next_run(broker, kind, is_replaced):
-    app, ids = App(), []
-    twenty = Retry(max_attempts=20)
-
-    @app.cron("*/5 * * * *", name="report", overlap=kind.partition("=")[2] or "skip")
-    @(app.durable_task if kind == "steps" else app.task)(
-        name="report", timeout=2, retry=twenty if kind == "own policy" else None
-    )
-    def report() -> None:
-        ids.append(current().id)
-        if current().id != ids[0]:
-            return
-        if kind == "steps":
-            step(name="load")(lambda: None)()
-        if kind == "checkpoint":
-            current().checkpoint(b"row 500")
-        if kind == "timeout":
-            current().wait_cancelled(10)
-        if kind == "snooze" or (kind == "snooze after a failure" and len(ids) > 1):
-            raise Snooze(HOUR)
-        raise ConnectionError
-
-    broker.client.set_queue("default", retry=twenty if kind == "queue's policy" else None)
-    broker.run(app)
-    broker.advance(16 * 60)
-    first, schedule = broker.client.get(ids[0]), broker.client.get_cron("report")
-    assert first.state == ("dead" if is_replaced else "scheduled")
-    if is_replaced:
-        assert (schedule.runs, schedule.skipped, len(set(ids))) == (3, 0, 3)
-        assert "next run" in broker.client.explain(first.id).why
-
-
-def test_a_schedule_that_queues_its_runs_skips_none_if_each_fails(broker):
-    call, _calls = declare()
-    call.app.cron("*/5 * * * *", name="report", overlap="queue")(call)
-    broker.run(call.app)
-    broker.advance(7 * 60)
-    (first,) = broker.client.list(type="call").tasks
-    broker.advance(5 * 60)
-    assert broker.client.get(first.id).state == "scheduled"  # The second run can still wait for it.
-    broker.advance(20 * 60)
-    schedule = broker.client.get_cron("report")
-    assert (schedule.runs, schedule.skipped, broker.client.get(first.id).state) == (6, 0, "dead")
-
-
-@pytest.mark.parametrize(
     ("overlap", "depth", "retry", "state", "runs"),
     [
         ("skip", 1, None, "dead", 4),
@@ -255,13 +244,14 @@ def test_a_schedule_that_queues_its_runs_skips_none_if_each_fails(broker):
     ],
 )
 def test_default_retries_in_a_returned_workflow_make_no_schedule_skip(broker, overlap, depth, retry, state, runs):
-    app, ids = App(), []
+    app, ids, answers = App(), [], []
 
     @app.task(name="part", retry=retry)
     def part(is_failing: bool, depth: int):
         if depth > 1:
             return part.task(is_failing, depth - 1)
         if is_failing:
+            answers.append(current().will_retry(ConnectionError()))
             raise ConnectionError
         return None
 
@@ -276,12 +266,7 @@ def test_default_retries_in_a_returned_workflow_make_no_schedule_skip(broker, ov
         broker.advance(600)
     broker.advance(3 * HOUR + 60)
     assert (broker.client.get(ids[0]).state, len(ids)) == (state, runs)
-
-
-def test_a_schedule_that_skips_has_five_attempts_with_its_own_backoff(broker):
-    for overlap, attempts in [("skip", 5), ("queue", 5), ("allow", 20)]:
-        broker.client.set_cron(overlap, "@daily", "call", b"{}", overlap=overlap, retry=FAST)
-        assert broker.client.get(broker.client.run_cron(overlap)).attempts_max == attempts
+    assert answers == [True] * (len(answers) - 1) + [state != "dead"]
 
 
 @pytest.mark.parametrize("route", ["submit", "many", "chain", "client"])
@@ -336,7 +321,7 @@ def test_doctor_reports_an_order_key_that_retries_block(broker, minutes, has_suc
     broker.run(call.app)
     first, *_others = [call.submit() for _ in range(1 + has_successor)]
     broker.advance(minutes * 60)
-    problems = {each.code: each for each in fetch_problems(broker.client, broker.client.cluster_status())}
+    problems = list_problems(broker)
     assert ("retrying_key" in problems) == is_reported
     if is_reported:
         (problem,) = problems.values()

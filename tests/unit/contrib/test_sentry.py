@@ -392,7 +392,7 @@ def test_timeout_is_reported_if_the_deadline_passes_during_its_backoff(reported)
     assert reported == ["TimedOut 1"]
 
 
-def test_scheduled_run_is_reported_although_the_next_run_ends_its_retries(reported):
+def test_last_attempt_of_a_scheduled_run_is_reported(reported):
     app = App(worker_middleware=[SentryWorker()])
 
     @app.cron("* * * * *")
@@ -402,5 +402,28 @@ def test_scheduled_run_is_reported_although_the_next_run_ends_its_retries(report
 
     with memory_broker() as broker:
         broker.run(app)
-        broker.advance(150)
-    assert reported == ["ConnectionError 1"] * 2
+        broker.advance(175)
+    assert reported == ["ConnectionError 4"] * 2
+
+
+@pytest.mark.parametrize(
+    ("errors", "expected"),
+    [
+        ([NameError, NameError], ["NameError 1", "NameError 1"]),
+        ([OSError, TypeError, TypeError], ["TypeError 2"]),
+        ([OSError, KeyError], []),
+    ],
+)
+def test_new_programming_error_is_reported_although_it_is_retried(reported, errors, expected):
+    app = App(worker_middleware=[SentryWorker()])
+
+    @app.task(name="call")
+    def call() -> None:
+        if current().attempt <= len(errors):
+            raise errors[current().attempt - 1]
+
+    with memory_broker() as broker:
+        broker.run(app)
+        call.submit().result()
+        call.submit().result()
+    assert reported == expected

@@ -17,15 +17,17 @@ from tq import limits
 from tq.broker.core.principal import Principal
 from tq.errors import Backpressure
 from tq.model import cbor
-from tq.model.enums import FINAL_STATES, HOOK_HEADER, RUN_HEADER, STATE_NAMES, State
+from tq.model.enums import CRON_HEADER, FINAL_STATES, HOOK_HEADER, RUN_HEADER, STATE_NAMES, State
 from tq.model.hooks import WatchedTask
-from tq.model.positions import GRANT_SPEC, GRANT_STEP_LOG, GRANT_WATCHED
-from tq.model.task_spec import parse
+from tq.model.positions import GRANT_ATTEMPT, GRANT_NEXT_RUN, GRANT_SPEC, GRANT_STEP_LOG, GRANT_WATCHED
+from tq.model.task_spec import Spec, parse
 from tq.protocol import messages as m
 from tq.protocol.grants import CONFIRM_DETAIL, GrantRow, StepLogPage, decode_grants
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.attempts.fallback import FallbackIndex
 from tq.statemachine.durable import step_log
+from tq.statemachine.log_formats import NEXT_RUN_FORMAT
+from tq.statemachine.schedules import crons, next_run
 from tq.statemachine.tasks import task as t
 from tq.statemachine.views import last_log_lines, queries
 from tq.statemachine.views.queries import log_time_ms
@@ -85,6 +87,35 @@ def mark_handovers(txn: ReadTxn, fallbacks: FallbackIndex, session: bytes, grant
             history = list(page._replace(can_hand_over=True))
             marked[number] = [*row[:GRANT_STEP_LOG], history, *grant[GRANT_STEP_LOG + 1 :]]
     return marked
+
+
+# ---- Scheduled runs ----
+
+
+_CRON_MARK: Final = CRON_HEADER.encode()
+
+
+def attach_next_runs(txn: ReadTxn, machine: StateMachine, grants: list[Any]) -> list[Any]:
+    """Return the grants with the time of the scheduled run that each task's retries must not block."""
+    if machine.format < NEXT_RUN_FORMAT or not crons.has_any(txn):
+        return grants
+
+    def read_spec(id: bytes) -> Spec:
+        return parse(txn.get(Table.SPECS, id) or b"")
+
+    grants = list(grants)  # The response is shared, so it must not be modified.
+    for number, grant in enumerate(grants):
+        may_be_run = _CRON_MARK in grant[GRANT_SPEC]
+        if not may_be_run and grant[GRANT_ATTEMPT] < limits.ATTEMPTS_SHORT:  # This saves most tasks a lookup.
+            continue
+        if (task := t.read_task(txn, queries.id_of_spec(grant[GRANT_SPEC]))) is None:
+            continue
+        limit_ms = next_run.find_member_limit_ms(txn, task, read_spec)
+        if limit_ms is None and may_be_run:
+            limit_ms = next_run.find_run_limit_ms(txn, machine.manifests, task, read_spec)
+        if limit_ms is not None:
+            grants[number] = [*grant, *[None] * (GRANT_NEXT_RUN - len(grant)), limit_ms]
+    return grants
 
 
 # ---- Watched tasks ----

@@ -4,8 +4,8 @@ The result is derived from the stored state, so it survives a failover even if t
 paced, so that its cost does not depend on the number of schedules.
 
 A schedule appears in ``tq_schedule_blocked_seconds`` once a due run could not start. The overview and ``tq doctor``
-report it once two could not, or sooner if the blocking run is old. That report is a note, so the exit code stays the
-same.
+report it once two could not, or sooner if the blocking run is old or is being retried. That report is a note, so the
+exit code stays the same.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from tq.errors import InvalidRequest
 from tq.model import cron
 from tq.model.enums import STATE_NAMES
 from tq.model.views import BlockedScheduleView
+from tq.statemachine.attempts import history
 from tq.statemachine.schedules import crons
 from tq.statemachine.schedules.crons import Schedule, find_blocking_run
 from tq.statemachine.tasks.task import Task
@@ -48,7 +49,7 @@ class BlockedSchedules:
         for _ in range(max(1, min(due_pages, PAGES_MAX))):
             page = crons.list_after(txn, self._last_id, PAGE_SCHEDULES)
             for schedule in page:
-                if (run := find_blocking_run(txn, schedule)) and (view := _describe(schedule, run, now_ms)):
+                if (run := find_blocking_run(txn, schedule)) and (view := _describe(txn, schedule, run, now_ms)):
                     self._add(run.queue, view)
             if len(page) < PAGE_SCHEDULES:
                 self.by_queue, self._found, self._last_id = self._found, {}, b""
@@ -64,7 +65,7 @@ class BlockedSchedules:
         del views[REPORTED_PER_QUEUE_MAX:]
 
 
-def _describe(schedule: Schedule, run: Task, now_ms: int) -> BlockedScheduleView | None:
+def _describe(txn: ReadTxn, schedule: Schedule, run: Task, now_ms: int) -> BlockedScheduleView | None:
     """Describe how an unfinished run blocks its schedule, or return None if no other run has become due since."""
     plan, next_ms = schedule.plan, schedule.timer_ms
     if next_ms is None:
@@ -83,4 +84,5 @@ def _describe(schedule: Schedule, run: Task, now_ms: int) -> BlockedScheduleView
         "state": STATE_NAMES[run.state],
         "age": max(0, now_ms - run.created_ms) / 1000,
         "is_repeated": second_ms is not None and second_ms < next_ms,
+        "is_retrying": run.attempt > 1 or history.is_in_backoff(txn, run),
     }

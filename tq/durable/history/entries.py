@@ -160,6 +160,8 @@ class History:
         self.encoded_secrets: dict[str, tuple[str, bytes]] = {}
         self.secrets: dict[str, bytes] = {}
         self.value_rows: dict[bytes, int] = {}  # The latest row of each recorded `Value.set`, by its key.
+        # The answers of `will_retry`, by the call's key and the index of the attempt that stored them.
+        self._retry_answers: dict[bytes, dict[int, bool]] = {}
         self.last_failure_row = -1  # The row that ends the latest failed attempt.
         # The note of each step whose error has paused the task, by the step's key, until the task passes that step.
         self.paused_steps: dict[bytes, StepRecord] = {}
@@ -202,6 +204,9 @@ class History:
                     self.patches.add(step.patch)
                 if step.reached_patch:
                     self.reached_patches.add(step.reached_patch)
+                if step.retry_answer:
+                    key, answer = step.retry_answer
+                    self._retry_answers.setdefault(key, {})[len(self.attempts) - 1] = answer
                 if step.secret:
                     name, content_type, data = step.secret
                     self.encoded_secrets.setdefault(name, (content_type, data))
@@ -241,6 +246,12 @@ class History:
             if entry.must_not_repeat and entry.number not in self.skipped_rows
         }
         return [attempt_history for index, attempt_history in enumerate(self.attempts) if index in attempt_indexes]
+
+    def find_retry_answer(self, key: bytes, attempt_history: AttemptHistory) -> bool | None:
+        """Return the latest answer that this call of ``will_retry`` had received by the end of an attempt, if any."""
+        attempt = next(index for index, each in enumerate(self.attempts) if each is attempt_history)
+        answers = reversed(self._retry_answers.get(key, {}).items())
+        return next((answer for index, answer in answers if index <= attempt), None)
 
     def use_run_permission(self, number: int) -> StepRecord | None:
         """Mark the permission in row ``number`` as used and return it, or return None if that row is not one.

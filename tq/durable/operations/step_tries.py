@@ -18,7 +18,7 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from functools import partial
 from traceback import walk_tb
 from types import FrameType
@@ -54,6 +54,8 @@ from tq.verdicts import Stopped
 
 MESSAGE_CHARS_MAX: Final = 1_000  # Of the error message that is stored with a failed try.
 _BLOCKED_STEPS: Final = OnceLogger()
+NEXT_TRY: Final[ContextVar[Callable[[BaseException], int | None] | None]] = ContextVar("tq_next_try", default=None)
+"""Returns the backoff before the running step's next try if it raises this error, or None if the step then gives up."""
 
 
 @attrs.frozen
@@ -121,6 +123,7 @@ def run_tries(
         with nullcontext() if limits is None else limits.refunding_if_unused(), call:
             # Partial results that the function streams are labelled with this count, so that readers notice a retry.
             token = CURRENT_TRY.set(failed_tries)
+            next_token = NEXT_TRY.set(partial(_predict_backoff_ms, call, policy, failed_tries + 1, tries_before_pause))
             try:
                 value = (yield one_try) if limits is None else (yield from limits.run_try(one_try))
             except Exception as error:
@@ -140,6 +143,7 @@ def run_tries(
                 continue
             finally:
                 CURRENT_TRY.reset(token)
+                NEXT_TRY.reset(next_token)
             # Store the failed try inside the block, because a task with a running step cannot be suspended.
             yield flush_step_log(step_log)
         has_paused, wake_ms = False, step_log.stored_ms + backoff_ms
@@ -150,6 +154,22 @@ def _call_in_this_thread(function: Callable[[], Any]) -> Any:
         for hooks in list_hooks():
             hooks.before_step_retry()
     return function()
+
+
+def _predict_backoff_ms(
+    call: StepCall, policy: TryPolicy, failed_tries: int, tries_before_pause: int, error: BaseException
+) -> int | None:
+    if failed_tries >= policy.retry.max_attempts:
+        failed_tries -= tries_before_pause
+    kind, body = outcome_of_error(error, call.step_log.context.give_up_on)
+    if kind != FAIL or not isinstance(error, Exception) or failed_tries >= policy.retry.max_attempts:
+        return None
+    failure = FailureBody.decode(body)
+    return None if failure.is_permanent else _choose_backoff_ms(call, policy, failed_tries, failure)
+
+
+def _choose_backoff_ms(call: StepCall, policy: TryPolicy, failed_tries: int, failure: FailureBody) -> int:
+    return policy.backoff_ms(failed_tries, call.step_id()) if failure.retry_after_ms is None else failure.retry_after_ms
 
 
 def _record_failed_try(call: StepCall, policy: TryPolicy, failed_tries: int, error: Exception) -> int | None:
@@ -168,9 +188,7 @@ def _record_failed_try(call: StepCall, policy: TryPolicy, failed_tries: int, err
         if failed_tries > 1 or (call.kind is Kind.TRY and call.record.tries):
             call.append(record, continues=False, tries=0)
         return None
-    backoff_ms = failure.retry_after_ms
-    if backoff_ms is None:
-        backoff_ms = policy.backoff_ms(failed_tries, call.step_id())
+    backoff_ms = _choose_backoff_ms(call, policy, failed_tries, failure)
     # The error is stored as [type, message, traceback], with an empty traceback.
     fields = [failure.error.type, failure.error.message[:MESSAGE_CHARS_MAX], ""]
     call.append(record, continues=False, tries=failed_tries, for_ms=backoff_ms, error=fields)

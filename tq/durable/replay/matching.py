@@ -85,7 +85,7 @@ class Matcher:
         replay may use their results but does not have to.
         """
         self._history = history
-        self._attempt_history = attempt_history
+        self.attempt_history = attempt_history
         # Every entry that a call can match, by key.
         self.entries = attempt_history.reusable | attempt_history.required
         self._matched: set[bytes] = set()  # The keys of the entries that calls have matched.
@@ -231,7 +231,7 @@ class Matcher:
         was about to lose a race. One that has stored a compensation or a try stays required until it has failed.
         """
         has_only_started = entry.step.kind is Kind.STARTING
-        return entry.is_unfinished and (has_only_started or entry.step.key in self._attempt_history.retried)
+        return entry.is_unfinished and (has_only_started or entry.step.key in self.attempt_history.retried)
 
     def abandon_unfinished(self, before: float = math.inf) -> list[bytes]:
         """Stop requiring the operations that were unfinished at this position, and return their keys.
@@ -251,7 +251,7 @@ class Matcher:
 
     def is_new(self, call: Call) -> bool:
         """Return whether no earlier run is known to have made this call."""
-        return call.entry is None and call.key not in self._attempt_history.retried
+        return call.entry is None and call.key not in self.attempt_history.retried
 
     def apply_resolution(self, held: Collection[Call]) -> Call | None:
         """Apply an operator's decision about a task that paused because its code no longer matched its step history.
@@ -335,7 +335,7 @@ class Matcher:
         """Return the records that this replay should have used but has not."""
         return [
             entry.step
-            for key, entry in self._attempt_history.required.items()
+            for key, entry in self.attempt_history.required.items()
             if key not in self._matched
             # CUT is the record of a cancelled call.
             and entry.step.kind is not Kind.CUT
@@ -385,11 +385,11 @@ class Matcher:
         to.
         """
         # Map each operation's key to the key of the step before it. `retried` adds the operations that failed.
-        preceding_keys = self._attempt_history.retried | {
+        preceding_keys = self.attempt_history.retried | {
             key: entry.first_record.after for key, entry in self.entries.items()
         }
         successor_counts = Counter(preceding_keys.values())
-        reusable = self._attempt_history.reusable.values()
+        reusable = self.attempt_history.reusable.values()
         return {
             entry.first_record.after: entry
             for entry in reusable
@@ -400,7 +400,7 @@ class Matcher:
     def _bare_results(self) -> list[Entry]:
         return [
             entry
-            for entry in self._attempt_history.reusable.values()
+            for entry in self.attempt_history.reusable.values()
             if entry.must_not_repeat and entry.first_record.is_bare
         ]
 

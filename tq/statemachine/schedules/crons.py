@@ -13,8 +13,7 @@ Invariants:
   to search, and the leader supplies the result with CRON_MOVE.
 - The pause, the next run time and the last run belong to the schedule, so they survive a new definition.
 - A retired schedule (``pools.py``) does not run. Declaring, setting or resuming it ends that, like the end of a pause.
-- A run that is only waiting for a retry of the default policy becomes dead instead of making its schedule skip a run,
-  because those retries last for hours.
+- The default retries of a run do not block the next one (``next_run.py``).
 - A run that must wait for earlier runs depends on them. That includes their retries, because a task that will be
   retried has not finished. There can be several earlier runs, because a manual run starts regardless of the others.
 
@@ -70,7 +69,7 @@ from tq.statemachine.commands import (
     Submit,
     Timer,
 )
-from tq.statemachine.log_formats import REMOVED_RUNS_FORMAT
+from tq.statemachine.log_formats import NEXT_RUN_FORMAT, REMOVED_RUNS_FORMAT
 from tq.statemachine.schedules.schedule_spec import ScheduleSpec
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
@@ -422,7 +421,8 @@ def tick(ctx: ApplyContext, command: CronTick) -> str | TqError:
     queued = [id for id in earlier_runs if _is_waiting_for_earlier_run(ctx.txn, id)]
     blocking = [id for id in earlier_runs if id not in queued]
     would_skip = overlap == "skip" or (overlap == "queue" and queued)
-    if would_skip and blocking and all(_yields_to_next_run(ctx.txn, id) for id in blocking):
+    may_end_runs = would_skip and ctx.state_format < NEXT_RUN_FORMAT
+    if may_end_runs and blocking and all(_yields_to_next_run(ctx.txn, id) for id in blocking):
         for id in blocking:
             to_final(ctx, must_load(ctx, id), t.Event.NEXT_RUN, State.DEAD, Reason.ATTEMPTS)
         earlier_runs, queued = _unfinished_runs(ctx.txn, earlier_runs), []  # The queued run is about to start.

@@ -1,7 +1,7 @@
 """Finds the unfinished tasks that need an operator, although no counter shows them.
 
-These are tasks that an error has paused, steps that keep failing, cleanups that cannot run, tasks that share a unique
-key, and order keys whose first task keeps failing, so that the tasks behind it wait for its retries.
+These are tasks that an error has paused, tasks that are retried after a programming error, steps that keep failing,
+cleanups that cannot run, tasks that share a unique key, and order keys whose first task keeps failing.
 
 Each scan covers a limited number of rows. The generators yield after about a millisecond of work, and the caller may
 apply log entries at each yield.
@@ -18,6 +18,8 @@ from tq import limits
 from tq.model import step_record
 from tq.model.divergence import Cause, without_message
 from tq.model.enums import State
+from tq.model.positions import ERROR_TYPE
+from tq.model.programming_errors import PROGRAMMING_ERROR_NAMES
 from tq.model.step_record import Kind, StepRecord
 from tq.model.task_spec import parse
 from tq.model.views import ErrorGroupView, FindingsView, RetryingKeysView, SharedKeyView, StuckCleanupView
@@ -35,7 +37,7 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-TASKS_MAX: Final = 1_000  # Of each kind: paused, running, unwinding, and suspended with the earliest timers.
+TASKS_MAX: Final = 1_000  # Of each kind: paused, running, unwinding, suspended and scheduled (earliest timers first).
 TASKS_PER_PAGE: Final = 50
 CLEANUPS_PER_PAGE: Final = 5  # Each may count the tasks ahead of it in its queue.
 KEYS_PER_PAGE: Final = 2_000
@@ -66,6 +68,7 @@ def scan_findings(txn: ReadTxn, now_ms: int, findings: Findings, workers: Worker
         findings.setdefault(queue, {})["error_pauses"] = groups
     for queue, groups in steps.largest():
         findings.setdefault(queue, {})["failing_steps"] = groups
+    yield from _scan_bugs(txn, findings)
     unwinding = [key[keys.UNWINDING_ID] for key, _ in islice(scan(txn, Table.KEYS, keys.unwinding()), TASKS_MAX)]
     for count, id in enumerate(unwinding, 1):
         task = t.read_task(txn, id)
@@ -132,6 +135,23 @@ def _check_task(txn: ReadTxn, id: bytes, pauses: _ErrorGroups, steps: _ErrorGrou
     if step is not None and step.error is not None and type(step.tries) is int and step.tries >= TRIES_MIN:
         name, error = (str(text)[: limits.NAME_CHARS_MAX] for text in (step.name, step.error[0]))
         steps.add(txn, task, name, error, min(step.tries, limits.ATTEMPTS_MAX))
+
+
+def _scan_bugs(txn: ReadTxn, findings: Findings) -> Iterator[None]:
+    """Add the tasks that are waiting for a retry after a programming error."""
+    bugs = _ErrorGroups()
+    timers = islice(scan(txn, Table.TIMERS, bytes((Timer.DUE,))), TASKS_MAX)
+    for count, id in enumerate([key[keys.TIMER_ID] for key, _ in timers], 1):
+        task = t.read_task(txn, id)
+        if task is not None and history.is_in_backoff(txn, task):
+            errors = (row[history.ROW_ERROR] for row, _size in history.read_rows_lazily(txn, task, is_reversed=True))
+            error = next(filter(None, errors), None)
+            if error is not None and error[ERROR_TYPE] in PROGRAMMING_ERROR_NAMES:
+                bugs.add(txn, task, "", error[ERROR_TYPE], task.attempt)
+        if count % TASKS_PER_PAGE == 0:
+            yield
+    for queue, groups in bugs.largest():
+        findings.setdefault(queue, {})["bugs"] = groups
 
 
 def _add_stuck_cleanup(txn: ReadTxn, task: t.Task, obstacle: str, views: list[StuckCleanupView]) -> None:

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
-from tq.durable.context import is_last_attempt
+from tq.durable.context import count_attempt, has_used_attempts
 from tq.model.task_spec import Spec
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.worker.context import AttemptContext
@@ -158,7 +158,21 @@ class Executor(Protocol):
 
 def will_retry(attempt: RunningAttempt, failure: FailureBody) -> bool:
     """Return whether the broker retries a task after this failure. It splits a batch that has failed as a whole."""
-    return failure.is_shared or not (failure.is_permanent or is_last_attempt(attempt.context))
+    return failure.is_shared or not (failure.is_permanent or failure.is_last or has_used_attempts(attempt.context))
+
+
+def is_retry_in_time(attempt: RunningAttempt, failure: FailureBody | None) -> bool | None:
+    """Return whether the retry after a failure or timeout precedes the deadline and the next run, or None if unsure."""
+    backoff = attempt.context.side_state.backoff
+    if backoff is None:
+        return True
+    delays = backoff.delays(count_attempt(attempt.context), None if failure is None else failure.retry_after_ms)
+    left_ms = backoff.ms_until(backoff.deadline)
+    if delays.shortest >= left_ms:
+        return False
+    if failure is None or failure.is_last is None:  # The broker applies the rule for scheduled runs.
+        left_ms = min(left_ms, backoff.ms_until(backoff.next_run))
+    return True if delays.longest < left_ms else None
 
 
 def describe_death(attempt: RunningAttempt, failure: FailureBody | None = None) -> dict[str, str]:
@@ -166,7 +180,7 @@ def describe_death(attempt: RunningAttempt, failure: FailureBody | None = None) 
     if failure is not None:  # The line about stopping a handler has already reported the consequence of that.
         is_dead = attempt.stop_reason is None and not will_retry(attempt, failure)
     elif attempt.stop_reason is StopReason.TIMEOUT:
-        is_dead = len(attempt.items or ()) <= 1 and is_last_attempt(attempt.context)
+        is_dead = len(attempt.items or ()) <= 1 and has_used_attempts(attempt.context)
     else:
         is_dead = attempt.stop_reason is StopReason.DEADLINE
     if not is_dead:

@@ -10,6 +10,8 @@ from typing import Any, NamedTuple, NoReturn
 
 from tq.attempt.charges import AttemptCharges
 from tq.attempt.outcomes import ITEMIZED
+from tq.durable.context import has_used_attempts
+from tq.durable.retries import classify_error
 from tq.errors import InvalidState
 from tq.model.enums import FAIL, Reason
 from tq.model.reports import FATAL_REASON
@@ -54,9 +56,9 @@ class BatchContext(AttemptContext):
             first.give_up_on,
         )
         self.items = self.passed = items
-        self.side_state.has_no_attempts_for_bugs = all(
-            each.context.side_state.has_no_attempts_for_bugs for each in items
-        )
+        # The item with the latest deadline decides whether any is retried in time.
+        backoff = items[deadlines.index(self.deadline)].context.side_state.backoff
+        self.side_state.backoff = backoff if backoff is None or len(items) == 1 else backoff._replace(next_run=None)
         if first.charges is not None and first.charges.grant_field is not None:
             self.charges = AttemptCharges.from_grant(self, first.charges.grant_field)
 
@@ -65,7 +67,15 @@ class BatchContext(AttemptContext):
         return [item.context.id for item in self.passed]
 
     def will_retry(self, error: BaseException) -> bool:
-        return len(self.items) > 1 or super().will_retry(error)
+        if len(self.items) > 1:
+            kind, body = classify_error(error, self, self.give_up_on)
+            if (
+                kind == FAIL
+                and _is_shared(self, failure := FailureBody.decode(body))
+                and (failure.is_permanent or has_used_attempts(self))
+            ):
+                return True  # The broker halves the batch instead of failing its items.
+        return super().will_retry(error)
 
     def cancel(self, *, lost: bool = False) -> None:
         super().cancel(lost=lost)
@@ -112,9 +122,13 @@ def split_outcome(attempt: RunningAttempt, outcome: AttemptOutcome) -> list[tupl
         return [(item, AttemptOutcome(*own)) for item, own in zip(items, outcome.body, strict=True)]
     if outcome.kind == FAIL and len(items) > 1:
         failure = FailureBody.decode(outcome.body)
-        reason = failure.facts.no_retry_reason if failure.is_permanent and failure.facts is not None else ""
-        # Halving calls the function again, which only `Fatal` or a policy that retries this error may cause.
-        has_given_up = failure.final_reason is Reason.PERMANENT and attempt.handler.give_up_on is not None
-        if reason == FATAL_REASON or not (has_given_up or attempt.context.max_attempts == 1):
+        if _is_shared(attempt.context, failure):
             outcome = AttemptOutcome(FAIL, failure._replace(is_shared=True).encode())
     return [(item, outcome) for item in items]
+
+
+def _is_shared(context: AttemptContext, failure: FailureBody) -> bool:
+    """Return whether the broker may halve a failed batch, which only ``Fatal`` or a policy that retries may cause."""
+    reason = failure.facts.no_retry_reason if failure.is_permanent and failure.facts is not None else ""
+    has_given_up = failure.final_reason is Reason.PERMANENT and context.give_up_on is not None
+    return reason == FATAL_REASON or not (has_given_up or context.max_attempts == 1)

@@ -81,9 +81,9 @@ def test_step_tries_survive_a_crash_and_restarts_are_marked(worker: Process, tmp
     assert list(handle.stream(after=events[0].offset).events()) == events[1:]
 
 
-def test_programming_error_in_a_child_process_gets_five_attempts(worker: Process) -> None:
+def test_programming_error_in_a_child_process_gets_all_attempts(worker: Process) -> None:
     status = app_tasks.app.client.wait(app_tasks.misspelled.submit().id, WAIT_S)
-    assert (status.state, status.attempt, status.attempts_max) == ("dead", 5, 20)
+    assert (status.state, status.attempt, status.attempts_max) == ("dead", 20, 20)
 
 
 def test_partial_results_are_streamed_to_listeners(worker: Process, tmp_path: Path) -> None:

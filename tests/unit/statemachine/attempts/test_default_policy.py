@@ -5,12 +5,14 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
-from tq.model.enums import SubmitOutcome
+from tq.model.enums import FAIL, State, SubmitOutcome
+from tq.model.reports import FailureBody
 from tq.model.task_options import OMITTED_RETRY
-from tq.model.task_spec import parse
+from tq.model.task_spec import Spec, encode, parse
 from tq.statemachine import commands as c
 from tq.statemachine.attempts.default_policy import attach_policies
-from tq.statemachine.log_formats import DEFAULT_POLICY_FORMAT
+from tq.statemachine.log_formats import DEFAULT_POLICY_FORMAT, NEXT_RUN_FORMAT
+from tq.statemachine.schedules import crons
 from tq.statemachine.tasks.task import read_task
 
 
@@ -42,3 +44,29 @@ def test_a_retry_tells_the_worker_a_policy_that_it_would_not_assume(knows_defaul
     grants = attach_policies(d.txn, d.machine.queue_settings, grants, knows_default=knows_default)
     policies = [spec.retry for spec in sorted(parse(grant[0]) for grant in grants)]
     assert [None if policy is OMITTED_RETRY else policy.attempts_max for policy in policies] == expected
+
+
+@pytest.mark.parametrize(
+    ("format_", "is_last", "states"),
+    [
+        (NEXT_RUN_FORMAT - 1, None, [State.SCHEDULED, State.DEAD]),
+        (NEXT_RUN_FORMAT, None, [State.DEAD, State.DEAD]),
+        (NEXT_RUN_FORMAT, True, [State.DEAD, State.DEAD]),
+        (NEXT_RUN_FORMAT, False, [State.SCHEDULED, State.SCHEDULED]),
+    ],
+)
+def test_the_format_and_the_worker_decide_when_a_failed_run_ends(format_, is_last, states) -> None:
+    d = Driver(format_=format_)
+    d.open_session()
+    plan = {"expression": "@every 1s", "task": encode(Spec(bytes(16), "echo", b""))}
+    d.execute(c.CronSet(id_of(9), "sync", plan, "ana"))
+    schedule, next_ms = crons.find(d.txn, "sync"), d.now_ms + 1_000
+    d.execute(c.CronMove("sync", schedule.revision, schedule.next_ms, next_ms, 0))
+    d.execute(c.CronRun(id_of(1), "sync"))
+    ((id, fence),) = d.claim(1)
+    body = FailureBody(("OSError", "", ""), False, is_last=is_last).encode()
+    d.execute(c.Report(SESSION, [[id, fence, FAIL, body]], 0))
+    seen = [read_task(d.txn, id).state]
+    d.now_ms = next_ms
+    d.execute(c.CronTick("sync", schedule.revision, next_ms, next_ms + 1_000, id_of(2)))
+    assert [*seen, read_task(d.txn, id).state] == states

@@ -1,0 +1,211 @@
+"""``will_retry`` is binding, includes a step's tries, and has the same answer in a replay."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from tq import App, Fatal, Retry, current, now, sleep, step
+from tq.testing import memory_broker
+
+HOUR = 3_600
+ONCE, THRICE = Retry(max_attempts=1), Retry(max_attempts=3)
+
+
+@pytest.fixture
+def broker():
+    with memory_broker() as broker:
+        yield broker
+
+
+def run(broker, task, seconds=900):
+    broker.run(task.app)
+    handle = task.submit()
+    broker.advance(seconds)
+    return handle.status()
+
+
+@step
+def send_sms() -> None:
+    raise ConnectionError
+
+
+@step
+def send_mail() -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("retry", "error", "delay", "attempts"),
+    [
+        (Retry(backoff_base=40, jitter=0), ConnectionError, 0, 2),
+        (Retry(backoff_base=99, factor=10, jitter=0.9), ConnectionError, 0, None),
+        (Retry(backoff_base=40, jitter=0), ConnectionError, 80, 2),
+        (None, lambda: Retry.after(200), 0, 1),
+        (None, lambda: Retry.after(60), 0, 2),
+    ],
+)
+def test_each_promised_attempt_starts_before_the_deadline(broker, retry, error, delay, attempts):
+    app, answers = App(), {}
+
+    @app.task(name="call", retry=retry, deadline=100)
+    def call() -> None:
+        answers.setdefault(current().id, []).append(current().will_retry(failure := error()))
+        if current().attempt == 1:
+            current().wait_cancelled(delay)
+        raise failure
+
+    broker.run(app)
+    handles = [call.submit() for _ in range(4)]
+    broker.advance(300)
+    for handle in handles:
+        own = answers[handle.id]
+        assert (handle.status().reason, own) == ("deadline", [True] * ((attempts or max(2, len(own))) - 1) + [False])
+
+
+@pytest.mark.parametrize(
+    ("of_step", "options", "error", "expected"),
+    [
+        ({"retry": THRICE}, {"retry": ONCE}, OSError, [True, True, False]),
+        ({"retry": THRICE, "timeout": 60}, {"retry": ONCE}, OSError, [True, True, False]),
+        ({"retry": Retry(max_attempts=2)}, {"retry": Retry(max_attempts=2)}, OSError, [True, True, True, False]),
+        ({"retry": THRICE}, {}, lambda: Fatal("declined"), [False]),
+        ({"retry": THRICE}, {"give_up_on": OSError}, OSError, [False]),
+        ({"retry": Retry(backoff_base=40, jitter=0)}, {"deadline": 100}, OSError, [True, False]),
+    ],
+)
+def test_a_step_counts_its_own_tries(broker, of_step, options, error, expected):
+    answers = []
+
+    @step(name="charge", **of_step)
+    def charge() -> None:
+        answers.append(current().will_retry(failure := error()))
+        raise failure
+
+    status = run(broker, App().durable_task(name="sell", **options)(lambda: charge()))
+    assert (status.state, answers) == ("dead", expected)
+
+
+@pytest.mark.parametrize("case", ["sleep", "sleep in handler", "later failure", "reading", "loop", "finally"])
+def test_a_replay_receives_the_answer_with_which_the_task_has_continued(broker, case):
+    mails, failures = [], [OSError, OSError]
+
+    @step(name="mail")
+    def mail(user: int) -> None:
+        mails.append(user)
+
+    @step(name="close")
+    def close() -> None:
+        if case == "later failure" and failures:
+            raise failures.pop()
+
+    @App().durable_task(name="remind", retry=THRICE)
+    def remind() -> None:
+        for user in range(3 if case == "loop" else 1):
+            try:
+                send_sms()
+            except ConnectionError as error:
+                if case == "reading":
+                    now()
+                if current().will_retry(error):
+                    raise
+                mail(user)
+                if case == "sleep in handler":
+                    sleep(HOUR)
+            finally:
+                if case == "finally":
+                    send_mail()
+            sleep(HOUR)
+        close()
+
+    assert (run(broker, remind, 4 * HOUR).state, mails) == ("completed", [0, 1, 2] if case == "loop" else [0])
+
+
+def test_concurrent_branches_receive_their_own_answers(broker):
+    mails = []
+
+    @step(name="sms")
+    async def sms(user: int) -> None:
+        raise KeyError if user else ConnectionError
+
+    @step(name="mail")
+    async def mail(user: int) -> None:
+        mails.append(user)
+
+    async def notify(user: int) -> None:
+        try:
+            await sms(user)
+        except (KeyError, ConnectionError) as error:
+            if current().will_retry(error):
+                raise
+            await mail(user)
+
+    @App(runtime="trio").durable_task(name="remind", retry=THRICE, give_up_on=KeyError)
+    async def remind() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(notify, 1)
+            nursery.start_soon(notify, 0)
+
+    assert (run(broker, remind).state, sorted(mails)) == ("completed", [0, 1])
+
+
+def test_a_manual_retry_asks_again(broker):
+    answers = []
+
+    @App().durable_task(name="remind", retry=Retry(max_attempts=2))
+    def remind() -> None:
+        try:
+            send_sms()
+        except ConnectionError as error:
+            answers.append(current().will_retry(error))
+            raise
+
+    broker.client.retry(run(broker, remind).id)
+    broker.advance(60)
+    assert answers == [True, False, True, False]
+
+
+@pytest.mark.parametrize(
+    "options", [{"retry": Retry(max_attempts=2)}, {"retry": Retry(backoff_base=30, factor=9), "deadline": 100}]
+)
+def test_progress_after_a_negative_answer_brings_no_retry(broker, options):
+    answers = {}
+
+    @App().durable_task(name="remind", **options)
+    def remind() -> None:
+        answer = current().will_retry(error := ConnectionError())
+        answers.setdefault(current().attempt, answer)  # The deadline causes another replay.
+        if not answer:
+            send_mail()
+        raise error
+
+    assert (run(broker, remind).state, answers) == ("dead", {1: True, 2: False})
+
+
+def test_a_saga_that_pauses_at_a_bug_runs_again(broker):
+    app, answers = App(), []
+    release = app.task(name="release")(lambda: None)
+
+    @app.durable_task(name="order", retry=ONCE)
+    def order() -> None:
+        step(name="reserve", undo=release)(lambda: None)()
+        answers.append(current().will_retry(error := NameError()))
+        raise error
+
+    assert (run(broker, order).durable_status, answers) == ("paused", [True])
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"), [({"retry": ONCE}, False), ({"give_up_on": OSError}, False), ({"retry": THRICE}, True)]
+)
+def test_a_batch_is_retried_unless_its_items_fail_together(broker, options, expected):
+    app, answers = App(), []
+
+    @app.batch_task(name="save", size=2, **options)
+    def save(items: list[int]) -> None:
+        answers.append(current().will_retry(error := OSError()))
+        raise error
+
+    broker.run(app)
+    save.submit_many([(1,), (2,)])
+    broker.advance(300)
+    assert (answers[0], len(answers) > 1, answers[-1]) == (expected, expected, False)
