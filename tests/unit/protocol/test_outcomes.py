@@ -14,6 +14,6 @@ def test_failure_body_encodes_to_what_was_decoded(optional: list[bool]) -> None:
 
 
 def test_failure_body_accepts_shorter_and_longer_rows() -> None:
-    assert FailureBody.decode([["E"], False]) == (("E", "", ""), False, None, None, None, False)
-    longer = [["E", "m", "t", "extra"], True, 1, False, ["why", True], True, "extra"]
-    assert FailureBody.decode(longer) == (("E", "m", "t"), True, 1, False, ("why", True), True)
+    assert FailureBody.decode([["E"], False]) == (("E", "", ""), False, None, None, None, False, None)
+    longer = [["E", "m", "t", "extra"], True, 1, False, ["why", True], True, False, "extra"]
+    assert FailureBody.decode(longer) == (("E", "m", "t"), True, 1, False, ("why", True), True, False)
