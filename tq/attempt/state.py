@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection
 from typing import Any, Final, Protocol
 
 from tq import limits
-from tq.attempt.backoff import Backoff
+from tq.attempt.backoff import Backoff, Decision
 from tq.attempt.info import AttemptInfo
 from tq.attempt.inputs import Inputs
 from tq.attempt.interruptible_wait import InterruptibleWait
@@ -41,9 +41,9 @@ class SideState:
         "awaits_tasks",
         "backoff",
         "blocked_waits",
+        "ends_at_final_errors",
         "has_child_progressed",
         "has_duplicated_itself",
-        "has_no_attempts_for_bugs",
         "has_virtual_clock",
         "is_abandoned",
         "is_progress_queued",
@@ -54,6 +54,7 @@ class SideState:
         "polling_since_ms",
         "progress",
         "resources",
+        "retry_decisions",
         "returned_nodes",
         "returned_plan",
         "step_interruptions",
@@ -72,9 +73,10 @@ class SideState:
         # The errors that middleware has already reported, as `(index of the middleware, error type)`, so that they are
         # not reported twice.
         self.observed_errors: list[tuple[int, str]] = []
-        self.backoff: Backoff | None = None  # Only a task with a deadline has this. A batch has none.
+        self.backoff: Backoff | None = None  # Only a task with a deadline or a next run has this.
+        self.retry_decisions: tuple[tuple[BaseException, Decision], ...] = ()  # The latest comes first.
         self.has_child_progressed = False  # Whether the attempt's child process has recorded progress in its steps.
-        self.has_no_attempts_for_bugs = False  # Whether a programming error ends the task's default attempts.
+        self.ends_at_final_errors = False  # Whether a step's final error ends the task's default attempts.
         self.has_virtual_clock = False  # Whether time passes only while the attempt blocks in `wait_cancelled`.
         # In a test broker, this replaces `wait_cancelled` in the durable waits of threads that a coroutine has started.
         self.virtual_sleep: Callable[[float], bool] | None = None
@@ -241,6 +243,11 @@ class AttemptState(AttemptInfo):
     def log_capture(self) -> LogCapture | None:
         """The attempt's latest log lines, or None if it has logged nothing."""
         return None if self._side_state is None else self._side_state.log_capture
+
+    def forget_retry_decisions(self) -> None:
+        """Release the errors that were decided, whose tracebacks would keep the function's locals alive."""
+        if self._side_state is not None:
+            self._side_state.retry_decisions = ()
 
     def add_early_submission(self, submission: EarlySubmission) -> None:
         """Record a submission that the task made before its first step.

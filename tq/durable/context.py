@@ -9,12 +9,10 @@ from operator import attrgetter
 from typing import Any, Final, NoReturn
 
 from tq import limits
-from tq.attempt.outcomes import PermanenceCheck, outcome_of_error
-from tq.attempt.programming_errors import end_at_programming_error
+from tq.attempt.backoff import Decision
 from tq.attempt.state import LAZY_INIT_LOCK, AttemptState
 from tq.durable.history.rules import LOW_LEVEL_RULE, HistoryRule
-from tq.model.enums import FAIL, RUN_HEADER
-from tq.protocol.outcomes import AttemptOutcome, FailureBody
+from tq.model.enums import RUN_HEADER
 from tq.util.running_task import CURRENT_CONTEXT, CURRENT_STEP, OWN_STEP_LOG
 from tq.util.seconds import Seconds
 from tq.verdicts import Stopped
@@ -26,11 +24,11 @@ __all__ = [
     "DurableContext",
     "HistoryRule",
     "context_outside_step",
-    "ends_at_final_error",
+    "count_attempt",
+    "has_made_progress",
+    "has_used_attempts",
     "is_last_attempt",
-    "outcome_of_attempt",
     "unrecorded",
-    "will_retry",
 ]
 
 
@@ -95,64 +93,35 @@ CURRENT: Final[ContextVar[DurableContext]] = CURRENT_CONTEXT
 
 
 def is_last_attempt(context: DurableContext) -> bool:
-    """Return whether a failure of this attempt would use up the task's ``max_attempts``.
+    """Return whether the task has used its attempts, or is handling an error whose retry would block its schedule."""
+    decisions = context.side_state.retry_decisions
+    is_late = bool(decisions) and decisions[0][1] is Decision.AFTER_NEXT_RUN and not has_made_progress(context)
+    return is_late or has_used_attempts(context)
 
-    A durable task's attempt count is reset when the task records progress in its steps. An attempt that has recorded
-    progress therefore counts as attempt 1.
-    """
+
+def has_used_attempts(context: DurableContext) -> bool:
+    """Return whether a failure of this attempt would use up the task's ``max_attempts``."""
     is_unwinding = context.step_log is not None and context.step_log.is_unwinding
-    max_attempts = limits.UNWINDING_ATTEMPTS if is_unwinding else context.max_attempts
-    return (1 if _has_progressed(context) else context.attempt) >= max_attempts
+    return count_attempt(context) >= (limits.UNWINDING_ATTEMPTS if is_unwinding else context.max_attempts)
 
 
-def outcome_of_attempt(
-    error: BaseException, context: DurableContext, give_up_on: PermanenceCheck | None
-) -> AttemptOutcome:
-    """Return the outcome for an exception that ends the attempt, according to the task's retry policy."""
-    outcome = outcome_of_error(error, give_up_on)
-    is_unwinding = context.step_log is not None and context.step_log.is_unwinding
-    ends_at_bug = (
-        context.attempt >= limits.ATTEMPTS_SHORT if is_unwinding else context.side_state.has_no_attempts_for_bugs
-    )
-    if ends_at_bug and not _has_progressed(context):
-        return end_at_programming_error(outcome, error)
-    return outcome
-
-
-def will_retry(context: DurableContext, error: BaseException) -> bool:
-    """Implement ``Context.will_retry``."""
-    kind, body = outcome_of_attempt(error, context, context.give_up_on)
+def count_attempt(context: DurableContext) -> int:
+    """Return the number of this attempt at the broker, which resets it when the task records progress in its steps."""
     log = context.step_log
-    # A task that is being suspended or paused runs again later, whatever it raises.
-    if (log is not None and log.is_stopping) or context.side_state.is_returned:
+    return 1 if (log is not None and log.has_progressed) or context.side_state.has_child_progressed else context.attempt
+
+
+def has_made_progress(context: DurableContext) -> bool:
+    """Return whether the attempt of a scheduled run has completed a step, or has changed its checkpoint."""
+    backoff, log = context.side_state.backoff, context.step_log
+    if backoff is not None and context.checkpoint_data != backoff.granted_checkpoint:
         return True
-    # A retry would only raise the error of an awaited task, of an expired wait or of a finished step again.
-    is_repeated = log is not None and (
-        log.waits.is_from_waits(error) or log.errors.has_expired_wait(error) or ends_at_final_error(context, error)
-    )
-    return kind != FAIL or not (FailureBody.decode(body).is_permanent or is_repeated or is_last_attempt(context))
-
-
-def ends_at_final_error(context: DurableContext, error: BaseException) -> bool:
-    """Return whether the task's default attempts end, because this run has only replayed its way to a stored error.
-
-    Hours of further attempts would look like a recovery in progress, and would keep the task's keys. The rule is that
-    for programming errors, so code that counts its attempts still reaches its fallback. Other tasks than durable ones
-    may have effects outside steps, which a retry can still change. An unwinding task ends immediately.
-    """
-    step_log = context.step_log
-    if step_log is None or not step_log.is_durable:
+    if log is None or count_attempt(context) > 1:
         return False
-    with step_log.writer.lock:
-        if step_log.is_unwinding:
-            return step_log.errors.is_only_final(error)
-        if not context.side_state.has_no_attempts_for_bugs:
-            return False
-        return step_log.has_only_replayed and step_log.errors.is_only_final(error)
-
-
-def _has_progressed(context: DurableContext) -> bool:
-    return (context.step_log is not None and context.step_log.has_progressed) or context.side_state.has_child_progressed
+    # An attempt spans several runs if the task was suspended.
+    return not log.has_only_replayed or any(
+        entry.has_completed_work for entry in log.history.attempts[-1].required.values()
+    )
 
 
 def context_outside_step() -> DurableContext | None:
