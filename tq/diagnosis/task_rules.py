@@ -287,7 +287,8 @@ ADVICE: Final = {
     "limit.holder": Remedy(command="tq explain {holder}"),
     "ends_before_due": Remedy("`expires_in` and `deadline` include delays, so submit the task with a longer limit"),
     "bad_arguments": Remedy(
-        "correct the submitter's arguments. The task fails in a few minutes, unless another worker accepts them"
+        "correct the submitter's arguments, and run the task again. It fails once one worker process has rejected it "
+        "for five minutes"
     ),
     "no_celery_worker": Remedy("start a Celery worker that has this task. Otherwise, the task fails in a few minutes"),
     "snoozed": Remedy("a snooze uses no attempt, so it repeats until the cause of this error is gone"),
