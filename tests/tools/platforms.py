@@ -28,7 +28,6 @@ UNIX_ONLY = [
     "tq/devserver/*",
     "tq/net/embedded/*",
     "tq/system/disk.py",
-    "tq/worker/embedded/programs.py",
     "tq/worker/embedded/sigterm.py",
     "tq/worker/executors/child.py",
     "tq/worker/executors/child_control.py",
@@ -41,6 +40,7 @@ UNIX_ONLY = [
     "tq/worker/lifecycle/shutdown.py",
     "tq/worker/lifecycle/sweeper.py",
     "tq/worker/process_state/*",
+    "tq/worker/programs/*",
     "tq/attempt/forks.py",  # applications import it, but only workers install its hooks
     "tq/worker/metrics/*",
     "tq/worker/run.py",

@@ -132,13 +132,6 @@ def process_start_s(pid: int) -> float:
         return psutil.Process(pid).create_time()
 
 
-def list_thread_children(pid: int, native_id: int) -> list[int]:
-    """Return the child processes of one of a process's threads. The list is empty unless Linux reports them."""
-    with suppress(OSError), open(f"/proc/{pid}/task/{native_id}/children", "rb") as file:
-        return [int(child) for child in file.read().split()]
-    return []
-
-
 def usable_cpu_count() -> int:
     """Return the number of CPUs that this process may run on."""
     if sys.platform == "linux":

@@ -13,10 +13,10 @@ from tq.runtime.startup import probe_capabilities
 from tq.runtime.trio_order import fifo_scheduling_on_demand
 from tq.util.host_process import mark_as_host
 from tq.worker.context import CURRENT
-from tq.worker.embedded.programs import watch_programs
 from tq.worker.logs import capture
 from tq.worker.logs.warnings import warn_missing_capability
 from tq.worker.process_state.threads import isolate_new_threads
+from tq.worker.programs.tracking import track_programs
 
 
 class _State:
@@ -44,6 +44,6 @@ def _apply(changes: ExitStack) -> None:
     changes.enter_context(pinned_logger(HostLogger()))
     probe_capabilities(warn_missing_capability)
     forks.install_fork_hooks(is_host_fork=lambda: CURRENT.get(None) is None)
-    for change in (mark_as_host, fifo_scheduling_on_demand, isolate_new_threads, watch_programs):
+    for change in (mark_as_host, fifo_scheduling_on_demand, isolate_new_threads, track_programs):
         changes.enter_context(change())
     changes.enter_context(capture.capturing(capture.Output()))

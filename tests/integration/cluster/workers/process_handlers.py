@@ -6,6 +6,7 @@ import os
 import resource
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
@@ -16,10 +17,10 @@ from tests.integration.cluster.workers.restart_handlers import HANDLERS, hold, m
 from tq import Snooze
 from tq.worker import core
 from tq.worker.handlers import resource_decorator
-from tq.worker.lifecycle import shutdown
+from tq.worker.programs import attempt_programs
 
 if "SLOW_CLEANUP" in os.environ:  # A busy machine must not decide whether a cleanup finishes.
-    core.CLEANUP_MS, shutdown.TERMINATE_AFTER_S = 60_000, 30
+    core.CLEANUP_MS, attempt_programs.CLEANUP_S = 60_000, 30
 
 
 def hand_over(payload, ctx):
@@ -82,6 +83,11 @@ def join_pool(payload, ctx):
         pool.submit(convert, payload).result()
 
 
+def leave_thread(payload, ctx):
+    threading.Thread(target=convert, args=[payload]).start()
+    hold(b"unused", ctx)
+
+
 def leave_pool(payload, ctx):
     ThreadPoolExecutor().submit(convert, payload)
     hold(b"unused", ctx)
@@ -133,7 +139,7 @@ def check_launcher(payload, ctx):
 
 
 for executor in ("thread", "process"):
-    for handler in (hand_over, clean_up, run_stubborn, join_pool, leave_pool, segfault, check_launcher):
+    for handler in (hand_over, clean_up, run_stubborn, join_pool, leave_pool, leave_thread, segfault, check_launcher):
         HANDLERS.register(f"{handler.__name__}.{executor}", handler, executor=executor)
 for executor in ("async", "asyncio"):
     HANDLERS.register(f"hand_over.{executor}", ahand_over, executor=executor)

@@ -59,7 +59,6 @@ def test_shutdown_ends_only_the_subprocesses_of_returned_tasks(rig: RestartRig) 
             os.kill(pid, signal.SIGKILL)
 
 
-@pytest.mark.skipif(not os.path.exists("/proc/thread-self/children"), reason="the kernel lists no children of threads")
 @pytest.mark.parametrize("executor", ["thread", "process"], ids=["reused thread", "idle thread"])
 def test_program_of_a_finished_task_survives_an_older_returned_task(rig: RestartRig, executor: str) -> None:
     worker = rig.start("--drain", "0s")
@@ -80,7 +79,7 @@ def test_program_of_a_finished_task_survives_an_older_returned_task(rig: Restart
 @pytest.mark.parametrize("ending", ["shutdown", "restart"])
 def test_threads_never_see_their_programs_fail(rig: RestartRig, ending: str) -> None:
     worker = rig.start("--drain", "0s", "--concurrency", "6", *(("--max-blocked", "2s") if ending == "restart" else ()))
-    types = ["join_pool.thread", "join_pool.process", "leave_pool.thread", "leave_pool.process", "to_thread"]
+    types = ["join_pool.thread", "join_pool.process", "leave_pool.thread", "leave_thread.process", "to_thread"]
     ids = [rig.begin(type_, type_) for type_ in types]
     programs = [pid for type_ in types for pid in rig.pids(type_)]
     if ending == "restart":

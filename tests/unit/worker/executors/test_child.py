@@ -150,7 +150,7 @@ def test_late_stop_does_not_affect_the_next_attempt(wire: Wire) -> None:
     for _ in range(200):
         wire.job("pid")
         assert wire.receive()[2] == COMPLETE
-        wire.send(pipe_protocol.STOP, False)
+        wire.send(pipe_protocol.STOP, False, False)
     wire.job("pid")
     assert wire.receive()[2] == COMPLETE
 
@@ -159,7 +159,7 @@ def test_immediate_stop_stops_or_finds_the_attempt_finished(wire: Wire) -> None:
     wire.receive()
     for _ in range(200):
         wire.job("pid")
-        wire.send(pipe_protocol.STOP, False)
+        wire.send(pipe_protocol.STOP, False, False)
         assert wire.receive()[2] in (COMPLETE, STOPPED)
 
 
@@ -195,7 +195,7 @@ def test_handler_waiting_for_a_checkpoint_can_be_stopped(wire: Wire) -> None:
     wire.receive()
     wire.job("keeps", b"new")
     number = wire.receive_frame()[2]
-    wire.send(pipe_protocol.STOP, False)
+    wire.send(pipe_protocol.STOP, False, False)
     assert wire.receive_frame()[:3] == [pipe_protocol.OUTCOME, 5, STOPPED]
     wire.reply(number)  # Nothing is waiting for this reply any more.
     wire.job("pid")
@@ -206,7 +206,7 @@ def test_step_reply_for_an_earlier_attempt_is_ignored(wire: Wire) -> None:
     wire.receive()
     wire.job("pays", b"700")
     earlier, _request = wire.receive_request()
-    wire.send(pipe_protocol.STOP, True)
+    wire.send(pipe_protocol.STOP, True, True)
     wire.reply(earlier, error=to_wire(StaleFence("gone")))
     assert wire.receive()[:3] == [pipe_protocol.OUTCOME, 5, STOPPED]
     wire.job("pays", b"700")

@@ -1,0 +1,155 @@
+"""Tasks that start a program in each common way. As a script, this module is the host of an embedded worker.
+
+A task's argument names its files. The program writes its ID to ``NAME.started``, and runs until ``NAME.released``
+exists. The task writes ``NAME.continued`` if it gets past the program, and ``NAME.cleaned`` in its ``finally`` block.
+"""
+
+import asyncio
+import os
+import subprocess
+import sys
+import time
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import cache
+from multiprocessing import get_context
+from pathlib import Path
+
+import psutil
+import trio
+
+import tq
+
+app = tq.App(runtime="asyncio")
+QUEUE = os.environ.get("RESTART_RIG", "default")
+SCRIPT = "echo $$ >> {0}.started; until [ -e {0}.released ]; do sleep 0.3; done"
+
+
+def command(name, prelude=""):
+    return ["sh", "-c", prelude + SCRIPT.format(name)]
+
+
+def poll(name):
+    program = subprocess.Popen(command(name))
+    while program.poll() is None:
+        time.sleep(0.1)
+
+
+def run_in_pool(name):
+    with ThreadPoolExecutor(1) as pool:
+        for job in [pool.submit(subprocess.run, command(name)) for _ in range(2)]:
+            job.result()
+
+
+WAYS = {
+    "run": lambda name: subprocess.run(command(name), check=False),
+    "check": lambda name: subprocess.check_call(command(name)),
+    "pipeline": lambda name: subprocess.run(f"sh -c '{SCRIPT.format(name)}' | cat", shell=True, check=False),
+    "orphan": lambda name: subprocess.check_output(f"sh -c '{SCRIPT.format(name)}' &", shell=True),
+    "own_environment": lambda name: subprocess.call(["env", "-i", *command(name)]),
+    "own_group": lambda name: subprocess.call(command(name), process_group=0),
+    "under_timeout": lambda name: subprocess.call(["timeout", "600", *command(name)]),
+    "ignores_signal": lambda name: subprocess.call(command(name, "trap '' TERM; ")),
+    "exits_with_0": lambda name: subprocess.call(command(name, "trap 'exit 0' TERM INT; ")),
+    "system": lambda name: os.system(SCRIPT.format(name)),
+    "popen": lambda name: os.popen(SCRIPT.format(name)).close(),
+    "poll": poll,
+    "pool": run_in_pool,
+}
+
+
+async def run_on_asyncio(name):
+    await (await asyncio.create_subprocess_exec(*command(name))).wait()
+
+
+@contextmanager
+def observed(name):
+    try:
+        yield
+        Path(f"{name}.continued").touch()
+    finally:
+        subprocess.run(["touch", f"{name}.cleaned"], check=True)
+
+
+def start(name: str) -> None:
+    with observed(name):
+        WAYS[name.partition(".")[0]](name)
+
+
+async def astart(name: str) -> None:
+    with observed(name):
+        if name.startswith("trio"):
+            await trio.run_process(command(name), check=False)
+        else:
+            await (run_on_asyncio(name) if name.startswith("asyncio") else asyncio.to_thread(WAYS["run"], name))
+
+
+app.task(name="thread", queue=QUEUE)(start)
+app.task(name="process", queue=QUEUE, executor="process")(start)
+app.task(name="asyncio", queue=QUEUE)(astart)
+app.task(name="trio", queue=QUEUE, runtime="trio")(astart)
+
+
+@app.task(name="retried", queue=QUEUE)
+def retried(name: str) -> None:
+    """Run a program that ignores SIGTERM, and that records whether an earlier attempt's program is still running."""
+    check = f"for pid in $(cat {name}.started); do grep -qs '^State:.[RSD]' /proc/$pid/status && touch overlap; done; "
+    subprocess.call(command(name, f"trap '' TERM; touch {name}.started; {check}"))
+
+
+@app.resource("server", lazy=True)
+def server():
+    return subprocess.Popen(command("resource"))
+
+
+@cache
+def process_pool():
+    return ProcessPoolExecutor(1, get_context("fork"))
+
+
+@app.task(name="finish", queue=QUEUE)
+def finish(name: str) -> None:
+    subprocess.Popen(command(name))
+
+
+@app.task(name="share", queue=QUEUE)
+def share(name: str, server: object = tq.resource()) -> None:
+    subprocess.Popen(command("session"), start_new_session=True)
+    subprocess.call(["setsid", "--fork", *command("daemon")])
+    process_pool().submit(subprocess.call, command("process_pool"))
+    start(name)
+
+
+def end_children(name: str) -> None:
+    """Clean up as programs do without tq: by signalling the process's new children, or a child process's group."""
+    with open(f"{name}.started", "a") as file:
+        print(os.getpid(), file=file)
+    if name == "group":
+        subprocess.call("trap 'kill 0' EXIT", shell=True)
+        return
+    earlier = set(psutil.Process().children(recursive=True))
+    program = subprocess.Popen(["sleep", "600"])
+    for child in set(psutil.Process().children(recursive=True)) - earlier:
+        child.terminate()
+    program.wait()
+
+
+app.task(name="end_children", queue=QUEUE)(end_children)
+app.task(name="end_group", queue=QUEUE, executor="process")(end_children)
+
+
+@app.task(name="unchanged", queue=QUEUE)
+def unchanged(name: str) -> list[object]:
+    """Return what programs observe that could differ in a task."""
+    os.putenv("SET_IN_C", "yes")
+    return [
+        subprocess.check_output("read answer < /dev/tty; echo $answer $SET_IN_C", shell=True, text=True),
+        [subprocess.call([sys.executable, "-ISc", f"import os; os.{call}()"]) for call in ("setsid", "setpgrp")],
+        os.waitstatus_to_exitcode(os.system(b"""test "$0 it's" = 'sh it'"'"s && exit 7 # comment""")),
+    ]
+
+
+if __name__ == "__main__":
+    with app.embedded(concurrency=32, drain=float(sys.argv[1])):
+        while True:
+            time.sleep(0.1)

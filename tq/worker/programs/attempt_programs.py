@@ -1,0 +1,232 @@
+"""Ends the programs of a stopped attempt, and keeps a handler from mistaking an ended program for a finished one."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+from contextlib import suppress
+from typing import Any, Final
+
+import attrs
+
+from tq.attempt.logger import get_log
+from tq.system import RealClock
+from tq.util.interrupt_safe import Event
+from tq.util.running_task import CURRENT_STEP
+from tq.verdicts import Snooze, Stopped
+from tq.worker.context import AttemptContext
+from tq.worker.lifecycle.sweeper import KILL_POLLS, POLL_S, TERMINATE_POLLS, send_signal
+from tq.worker.programs import marks
+from tq.worker.programs.witness_client import WitnessClient
+
+CLEANUP_S: Final = 1.0  # How long a handler may use its programs after a cancellation or a drain.
+RETURN_DELAY_S: Final = 2  # A host gets this long to stop its worker, which would otherwise claim the task again.
+DRAIN_NOTICE_MS: Final = 3_000  # How long a child process waits to learn that a signal has reached its worker too.
+_CLOCK: Final = RealClock()
+_ending: Final[dict[threading.Thread, AttemptPrograms]] = {}
+
+
+@attrs.define(eq=False)
+class Program:
+    """A program whose end the handler has not seen yet.
+
+    Attributes:
+        signal_count: The witness's count at the program's start.
+        step: The step that has started the program, or None.
+        is_shielded: Whether the program may have left the process group, or may ignore its signals.
+        is_cut_short: Whether tq has ended the program.
+    """
+
+    mark: str
+    signal_count: int
+    step: object
+    is_shielded: bool = False
+    is_cut_short: bool = False
+    popen: subprocess.Popen[Any] | None = None  # `os.system` has none.
+
+
+class AttemptPrograms:
+    """The programs of one attempt. Calling the object raises ``Stopped`` if one of them was ended from outside."""
+
+    def __init__(self, context: AttemptContext, witness: WitnessClient, *, is_child: bool) -> None:
+        self._context = context
+        self._witness = witness
+        self._is_child = is_child
+        self._programs: list[Program] = []
+        self._is_stopped = False
+        self._has_handler_ended = Event()
+        self.has_cut_short = False
+
+    def begin(self, *, is_shielded: bool = False) -> Program:
+        """Prepare for a new program."""
+        self._check_signals()  # This also forgets the programs that have exited.
+        for earlier in list(_ending.values()):  # An earlier attempt's programs may still be ignoring SIGTERM.
+            if earlier._context.id == self._context.id and earlier._context.fence != self._context.fence:
+                kill_programs(earlier._context)
+        signal_count = self._witness.start_counting()
+        program = Program(self._current_mark, signal_count, CURRENT_STEP.get(), is_shielded)
+        self._programs.append(program)
+        return program
+
+    @property
+    def _current_mark(self) -> str:
+        return marks.mark_of(self._context, is_cleanup=self._is_stopped or self._context.cancelled)
+
+    def on_started(self, program: Program, popen: subprocess.Popen[Any]) -> None:
+        program.popen = popen
+        marks.remember(popen.pid, program.mark)
+        if program.mark != self._current_mark:  # The attempt was stopped before the program could be found.
+            self._end_in_thread(program.mark, 0)
+
+    def find(self, popen: subprocess.Popen[Any]) -> Program | None:
+        return next((each for each in list(self._programs) if each.popen is popen), None)
+
+    def forget(self, program: Program) -> None:
+        with suppress(ValueError):
+            self._programs.remove(program)
+
+    def on_exited(self, program: Program, status: int) -> None:
+        """Raise ``Stopped`` if the handler must not continue after this exit."""
+        self.forget(program)
+        if program.is_cut_short:
+            stop_unless_unwinding()
+        elif status != 0 or not program.is_shielded:
+            self._stop_if_signalled(program)
+
+    def __call__(self) -> None:
+        step = CURRENT_STEP.get()
+        if any(each.is_cut_short and each.step is step for each in list(self._programs)):
+            stop_unless_unwinding()
+        self._check_signals()
+
+    def _check_signals(self) -> None:
+        """Stop the attempt if a signal may have hit a program. Without a ``wait`` call, a success is trusted."""
+        for program in list(self._programs):
+            if (popen := program.popen) is not None and not program.is_cut_short:
+                status = 0 if _has_succeeded_unnoticed(popen) else popen.returncode
+                if status is not None:
+                    self.forget(program)
+                if status != 0:
+                    self._stop_if_signalled(program)
+
+    def _stop_if_signalled(self, program: Program) -> None:
+        context = self._context
+        if context.verdict is not None or context.cancelled or self._witness.count_signals() == program.signal_count:
+            return
+        if self._is_child and not self._wait_for_drain():
+            program.signal_count = self._witness.count_signals()
+            return
+        get_log().warning("task will run again, because a signal hit its subprocess", id=context.id, type=context.type)
+        self.stop(is_urgent=True)
+        context.stop_with(Snooze(RETURN_DELAY_S))
+
+    def _wait_for_drain(self) -> bool:
+        """Return whether the worker shuts down. A child's own group also receives a shell script's ``kill 0``."""
+        until_ms = _CLOCK.monotonic_ms() + DRAIN_NOTICE_MS
+        while not self._context.draining and _CLOCK.monotonic_ms() < until_ms:
+            Event().wait(POLL_S)
+        return self._context.draining
+
+    # ---- ending the programs ---------------------------------------------------------------------------
+
+    def stop(self, *, is_urgent: bool) -> None:
+        """Start to end the current programs. Later ones belong to the handler's cleanup, and end after the handler."""
+        if not self._is_stopped:
+            self._is_stopped = True
+            self._end_in_thread(marks.mark_of(self._context), 0 if is_urgent else CLEANUP_S)
+
+    def on_handler_ended(self, *, waits: bool) -> None:
+        """End all programs if the attempt was stopped. With ``waits``, return only when they have exited."""
+        if self._is_stopped or self._context.cancelled:
+            self._has_handler_ended.set()
+            self.stop(is_urgent=True)
+            self._end_in_thread(marks.mark_of(self._context, is_cleanup=True), 0)
+            for thread, programs in list(_ending.items()) if waits else ():
+                if programs is self and thread.is_alive():
+                    thread.join()
+
+    def _end_in_thread(self, mark: str, delay_s: float) -> None:
+        selected = [mark]
+
+        def end() -> None:
+            try:
+                marks.find_programs(selected)  # A handler that kills a shell would hide the shell's children.
+                self._has_handler_ended.wait(delay_s)
+                self._end(selected)
+            except OSError as error:  # No descriptor is free to read /proc.
+                get_log().warning("cannot end a task's subprocesses", id=self._context.id, error=str(error))
+            finally:
+                del _ending[thread]
+
+        thread = threading.Thread(target=end, name="tq-programs", daemon=True)
+        _ending[thread] = self
+        try:
+            thread.start()
+        except RuntimeError:  # The process has run out of threads, and the caller must not wait.
+            del _ending[thread]
+            self.send_signal(marks.find_programs(selected), signal.SIGKILL)
+
+    def _end(self, selected: list[str]) -> None:
+        signalled: set[int] = set()
+        for poll in range(TERMINATE_POLLS + KILL_POLLS):
+            if not (running := marks.find_programs(selected)):
+                return
+            if poll == 0:
+                hint = "to keep a program running, start it with `start_new_session=True`."
+                event = "ending the subprocesses of a stopped task"
+                get_log().info(event, id=self._context.id, pids=sorted(running), hint=hint)
+            if poll < TERMINATE_POLLS:
+                self.send_signal(running - signalled, signal.SIGTERM)
+            else:
+                self.send_signal(running, signal.SIGKILL)
+            signalled |= running
+            Event().wait(POLL_S)
+
+    def send_signal(self, pids: set[int], number: int) -> None:
+        if pids:
+            self.has_cut_short = True
+            hit = {mark for pid, mark in marks.read_marks().items() if pid in pids}
+            for program in list(self._programs):
+                program.is_cut_short |= program.mark in hit
+            send_signal(pids, number)
+
+
+def stop_programs(context: AttemptContext, *, is_urgent: bool) -> None:
+    """End a stopped attempt's programs: immediately if its retry may already be due, or else after ``CLEANUP_S``."""
+    if isinstance(programs := context.check_programs, AttemptPrograms):
+        programs.stop(is_urgent=is_urgent)
+
+
+def kill_programs(context: AttemptContext) -> None:
+    """Kill a stopped attempt's programs, even if its handler runs in a child process."""
+    pids = marks.find_programs(marks.list_marks(context))
+    if isinstance(programs := context.check_programs, AttemptPrograms):
+        programs.send_signal(pids, signal.SIGKILL)
+    else:
+        send_signal(pids, signal.SIGKILL)
+
+
+def finish_programs(context: AttemptContext, *, waits: bool) -> bool:
+    """Note that an attempt's handler has ended, and return whether tq has ended any of its programs."""
+    if not isinstance(programs := context.check_programs, AttemptPrograms):
+        return False
+    programs.on_handler_ended(waits=waits)
+    return programs.has_cut_short
+
+
+def stop_unless_unwinding() -> None:
+    """Raise ``Stopped``, unless that would skip the rest of the cleanup after an interrupt or a cancellation."""
+    if isinstance(sys.exception(), Exception | None):
+        raise Stopped
+
+
+def _has_succeeded_unnoticed(popen: subprocess.Popen[Any]) -> bool:
+    """Return whether a program that the task neither reads nor waits for has exited with 0. It is not reaped."""
+    if popen.returncode is None and popen.stdout is None:
+        with suppress(OSError):
+            end = os.waitid(os.P_PID, popen.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            return end is not None and (end.si_code, end.si_status) == (os.CLD_EXITED, 0)
+    return False

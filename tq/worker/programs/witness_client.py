@@ -1,0 +1,89 @@
+"""Starts and queries the witness process (``witness.py``)."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+from contextvars import Context
+from functools import partial
+from typing import Final
+
+from tq import portability
+from tq.attempt import forks
+from tq.util.interrupt_safe import new_lock
+from tq.util.warn_once import OnceLogger
+from tq.worker.programs import marks, witness
+
+MARK: Final = "witness"
+RESPONSE_TIMEOUT_S: Final = 5
+_once_log: Final = OnceLogger("tq.worker")
+
+
+class WitnessClient:
+    """Starts a witness on first use, and another one if that was killed. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = new_lock()
+        self._socket: socket.socket | None = None
+        self._queries = 0
+        self._count = 0
+        self._earlier_count = 0  # The signals that earlier witnesses have reported.
+
+    def start_counting(self) -> int:
+        """Return ``count_signals()``, and make sure that later signals are counted."""
+        with self._lock:
+            self.count_signals()
+            if self._socket is None:
+                try:
+                    self._socket, self._earlier_count = _start_witness(), self._count
+                except (OSError, subprocess.CalledProcessError) as error:
+                    message = "tq: cannot start a helper process, so a signal can end a task's subprocess unnoticed: %s"
+                    _once_log.warn(MARK, message, error)
+            return self._count
+
+    def count_signals(self) -> int:
+        """Return a number that has grown if a signal has arrived since an earlier call."""
+        with self._lock:
+            if self._socket is not None:
+                try:
+                    self._count = self._earlier_count + self._query(self._socket)
+                except OSError:  # The witness was killed or stopped.
+                    self._disconnect()
+            return self._count
+
+    def close(self) -> None:
+        with self._lock:
+            self.count_signals()  # A thread that outlives its worker must still learn of an earlier signal.
+            self._disconnect()
+
+    def _query(self, connection: socket.socket) -> int:
+        self._queries += 1
+        connection.send(witness.MESSAGE.pack(self._queries, 0), getattr(socket, "MSG_NOSIGNAL", 0))
+        while response := connection.recv(witness.MESSAGE.size):
+            query, count = witness.MESSAGE.unpack(response)
+            if query == self._queries:  # An interrupted thread may have left its response unread.
+                return int(count)
+        raise ConnectionResetError
+
+    def _disconnect(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+
+def _start_witness() -> socket.socket:
+    connection, other_end = socket.socketpair()
+    with other_end:
+        other_end.setblocking(True)  # Override the default socket timeout.
+        command = [portability.python_executable(), "-I", "-S", witness.__file__]
+        null, environ = subprocess.DEVNULL, os.environ | {marks.VARIABLE: MARK}
+        run = partial(subprocess.run, stdin=other_end.fileno(), stdout=null, stderr=null, cwd="/", env=environ)
+        try:
+            Context().run(run, command, check=True)  # The process must not count as the calling task's program.
+        except BaseException:
+            connection.close()
+            raise
+    connection.settimeout(RESPONSE_TIMEOUT_S)
+    forks.close_on_fork(connection)
+    return connection
