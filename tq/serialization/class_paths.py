@@ -16,6 +16,7 @@ from tq._stored_paths import MOVED
 from tq.errors import InvalidRequest, RemoteError
 from tq.serialization.codecs import Codec
 from tq.serialization.custom_codecs import ResultDecoder, guarded
+from tq.serialization.dropped_fields import passing_on
 from tq.serialization.roundtrip import is_remote_stand_in
 
 _TYPE_MARKER: Final = "; type="
@@ -50,7 +51,8 @@ def decode(codec: Codec | ResultDecoder, content_type: str, data: bytes, hint: A
                 f"cannot deserialize a stored step result: its class {class_path} no longer exists, "
                 "or its module has not been imported"
             )
-    return (codec if isinstance(codec, ResultDecoder) else guarded(codec)).decode(data, content_type, hint)
+    with passing_on():
+        return (codec if isinstance(codec, ResultDecoder) else guarded(codec)).decode(data, content_type, hint)
 
 
 def find_class(class_path: str) -> Any:

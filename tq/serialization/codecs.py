@@ -16,7 +16,14 @@ from typing import Any, Final, Literal, NamedTuple, Protocol
 from tq.errors import InvalidRequest
 from tq.model.fixed_options import check_fixed_option
 from tq.serialization.converters import Converter
-from tq.serialization.dropped_fields import MARK, UnknownFieldError, is_passed_on, rejecting_dropped_fields
+from tq.serialization.dropped_fields import (
+    MARK,
+    UnknownFieldError,
+    is_passed_on,
+    is_read_by_task,
+    rejecting_dropped_fields,
+)
+from tq.serialization.enum_names import check_members, read_checksums, write_checksums
 from tq.serialization.error_text import format_location
 from tq.serialization.json_options import FORCED_OPTIONS, KEY_FORM, VALUE_FORM, JsonOptions, force_options
 from tq.serialization.json_values import (
@@ -160,7 +167,9 @@ class JsonCodec:
         try:
             converter = self._result_converters.get(hint)
             data = _dumps_checked(value if value.__class__ in converter.passthrough_types else converter.to_json(value))
-            return JSON, _mark(data) if converter.has_model and is_passed_on() else data
+            if (converter.has_model or converter.has_enum) and is_passed_on():
+                data += _describe((value,) if converter.has_enum else (), has_model=converter.has_model)
+            return JSON, data
         except ConversionError as error:
             raise _to_invalid_request(RESULT, error.problem) from error
 
@@ -182,10 +191,14 @@ class JsonCodec:
         json_value = _loads(data, RESULT)
         try:
             converter = self._result_converters.get(hint)
-            if converter.has_model and data.endswith(MARK) and is_passed_on():
+            if converter.has_model and data.endswith(MARK) and is_read_by_task():
                 with rejecting_dropped_fields(allows_subclasses=True):
-                    return converter.from_json(json_value)
-            return converter.from_json(json_value)
+                    value = converter.from_json(json_value)
+            else:
+                value = converter.from_json(json_value)
+            if converter.has_enum:
+                check_members(value, read_checksums(data))
+            return value
         except ConversionError as error:
             raise _to_decoding_error(RESULT, error) from error
 
@@ -222,7 +235,7 @@ class JsonCodec:
         else:
             return dict(arguments)
         with force_options(FORCED_OPTIONS.get() or self._options):
-            converted, _has_model = self._convert_call(arguments, hints, cache.converters)
+            converted, _has_model, _with_enums = self._convert_call(arguments, hints, cache.converters)
         is_parsed = all(value is arguments[name] and value.__class__ in _PARSED for name, value in converted.items())
         return converted if is_parsed else _raw_decode(_dump_arguments(converted).decode())[0]
 
@@ -231,16 +244,17 @@ class JsonCodec:
         cache = self._argument_caches.get(id(hints)) or self._create_argument_cache(hints)
         if cache.is_raw_bytes:
             return BYTES, _extract_bytes(arguments, hints)
-        json_arguments, has_model = self._convert_call(arguments, hints, cache.converters)
+        json_arguments, has_model, with_enums = self._convert_call(arguments, hints, cache.converters)
         data = _dump_arguments(json_arguments)
-        return JSON, _mark(data) if has_model else data
+        return JSON, data + _describe(with_enums, has_model=has_model) if has_model or with_enums else data
 
     def _convert_call(
         self, arguments: Mapping[str, Any], hints: Hints, converters: dict[str, Converter]
-    ) -> tuple[dict[str, Any], bool]:
-        """Return a call's arguments as JSON values, and whether they may contain a model."""
+    ) -> tuple[dict[str, Any], bool, tuple[Any, ...]]:
+        """Return a call's arguments as JSON values, whether they may contain a model, and those that may have enums."""
         json_arguments = {}
         name, has_model = "", False
+        with_enums: tuple[Any, ...] = ()
         try:
             for name, value in arguments.items():
                 converter = converters.get(name)
@@ -250,11 +264,13 @@ class JsonCodec:
                     json_arguments[name] = value
                 else:
                     json_arguments[name], has_model = converter.to_json(value), has_model or converter.has_model
+                    if converter.has_enum:
+                        with_enums += (value,)
         except ConversionError as error:
             raise _to_invalid_request(f"argument {name!r}", error.problem) from error
         except (ValueError, RecursionError) as error:
             raise _unwritable_arguments_error(json_arguments, error) from error
-        return json_arguments, has_model
+        return json_arguments, has_model, with_enums
 
     def _decode_call(self, data: bytes, content_type: str, hints: Hints) -> dict[str, Any]:
         """Deserialize a payload into arguments by name. Unknown names are kept, so that binding can report them."""
@@ -292,6 +308,8 @@ class JsonCodec:
                         arguments[name] = converter.from_json(value)
                 else:
                     arguments[name] = converter.from_json(value)
+                if converter.has_enum:
+                    check_members(arguments[name], read_checksums(data))
             return arguments
         except ConversionError as error:
             if converter is None or not converter.has_decimal or DIGITS.get() is not None:
@@ -369,9 +387,11 @@ def _dumps(json_value: Any) -> bytes:
     return _encode(json_value).encode()
 
 
-def _mark(data: bytes) -> bytes:
-    """Mark JSON that contains a model, unless it is written for a key, which must never change."""
-    return data + MARK if FORCED_OPTIONS.get() is None else data
+def _describe(with_enums: tuple[Any, ...], *, has_model: bool) -> bytes:
+    """Return the whitespace with which a reader detects a changed class. A key has none, as it must never change."""
+    if FORCED_OPTIONS.get() is not None:
+        return b""
+    return (write_checksums(with_enums) if with_enums else b"") + MARK * has_model
 
 
 _JSON_FIRST_CHARS: Final = frozenset('{["-0123456789tfn')

@@ -54,6 +54,7 @@ class Converter:
         has_user_class: Whether a value can be or contain a dataclass, attrs class, model, named tuple or enum member.
         has_model: Whether a value can be or contain a Pydantic model. Only the outermost converter has this set.
         has_decimal: The same for a ``Decimal``.
+        has_enum: The same for an enum member.
     """
 
     passthrough_types: frozenset[type] = frozenset()
@@ -62,6 +63,7 @@ class Converter:
     has_user_class = False
     has_model = False
     has_decimal = False
+    has_enum = False
 
     def to_json(self, value: Any) -> Any:
         """Return the JSON value that represents ``value``. Raises ``ConversionError``."""

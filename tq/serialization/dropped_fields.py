@@ -1,6 +1,6 @@
-"""Finds a field that tq has written and that a worker's Pydantic model ignores, because its version is older.
+"""Finds a field that tq has written and that a worker's Pydantic model ignores, because its version differs.
 
-Others may send surplus fields, so ``JsonCodec`` ends a task's payload or result with ``MARK`` if it has a model.
+Others may send surplus fields, so ``JsonCodec`` ends a payload or a result with ``MARK`` if it has a model.
 A header would not reach the next task of a chain, and would make a repeated submission conflict with one from an
 earlier release. Every JSON parser ignores the mark, and ``duplicates.py`` already compares payloads by their values.
 """
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import lru_cache
 from typing import Any, Final
@@ -17,6 +17,7 @@ from typing import Any, Final
 from tq.serialization.json_values import CONTAINERS, ConversionError
 from tq.serialization.layouts import CLASSES_MAX, COLLECTIONS, LAYOUTS
 from tq.serialization.pydantic_models import dump_model, has_fixed_fields, is_model, load_model
+from tq.util.running_task import CURRENT_CONTEXT, CURRENT_STEP
 
 MARK: Final = b"\t"
 _IS_PASSED_ON: Final = ContextVar("tq_is_passed_on", default=False)
@@ -38,22 +39,25 @@ class _Check:
 _CHECK: Final[ContextVar[_Check | None]] = ContextVar("tq_dropped_fields", default=None)
 
 
-@contextmanager
-def passing_on() -> Iterator[None]:
-    """Treat the values that the block encodes or decodes as task results that another task may receive.
+def passing_on() -> AbstractContextManager[object]:
+    """Treat the values that the block encodes or decodes as results that a task may receive, later or in a replay.
 
-    Other values get no mark, because the brokers compare the bytes of a repeated signal. A caller that reads a result
-    ignores unknown fields.
+    Other values get no mark, because the brokers compare the bytes of a repeated signal.
     """
-    token = _IS_PASSED_ON.set(True)
-    try:
-        yield
-    finally:
-        _IS_PASSED_ON.reset(token)
+    return _IS_PASSED_ON.set(True)
 
 
 def is_passed_on() -> bool:
     return _IS_PASSED_ON.get()
+
+
+def is_read_by_task() -> bool:
+    """Return whether the result that is being decoded is passed on, or awaited by a task with a step history.
+
+    Any other caller ignores unknown fields.
+    """
+    has_history = getattr(CURRENT_CONTEXT.get(None), "step_log", None) is not None
+    return _IS_PASSED_ON.get() or (has_history and CURRENT_STEP.get() is None)
 
 
 @contextmanager
@@ -83,7 +87,7 @@ def note_dropped_field(data: Any, model: Any) -> None:
         written = _list_written(model) if written is None else written
         if path not in written:
             check.problem = (
-                f"{owner.__name__} has no field {path[-1]!r}, so it would drop that value. A newer version of the "
+                f"{owner.__name__} has no field {path[-1]!r}, so it would drop that value. Another version of the "
                 'code may have sent it. To ignore unknown fields, set `extra="ignore"` in the model\'s `model_config`'
             )
             return

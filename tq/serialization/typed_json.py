@@ -52,6 +52,7 @@ from tq.serialization.converters import (
     TypeVariableConverter,
     UntypedConverter,
 )
+from tq.serialization.enum_names import model_has_enum
 from tq.serialization.error_text import class_name, type_name
 from tq.serialization.json_options import FORCED_OPTIONS, KEY_FORM, JsonOptions
 from tq.serialization.json_values import DEPTH_MAX, ConversionError, call_converter, find_problem
@@ -180,6 +181,7 @@ def build_converter(hint: Any, options: JsonOptions = KEY_FORM) -> Converter:
     may_be_plain = isinstance(converter, (SequenceConverter, MappingConverter, OptionalConverter, RecordConverter))
     outermost = PlainFirstConverter(converter, verified) if may_be_plain else verified
     outermost.has_model, outermost.has_decimal = builder.has_model, builder.has_decimal
+    outermost.has_enum = builder.has_enum
     return outermost
 
 
@@ -256,11 +258,12 @@ class _ConverterBuilder:
         is_recursive: Whether the hint turned out to contain itself.
         has_model: Whether it contains a Pydantic model.
         has_decimal: Whether it contains ``Decimal``.
+        has_enum: Whether it contains an enum, even inside a model.
     """
 
     def __init__(self, options: JsonOptions) -> None:
         self.options = options
-        self.is_recursive = self.has_model = self.has_decimal = False
+        self.is_recursive = self.has_model = self.has_decimal = self.has_enum = False
         self._self_type: Any = None  # The class that `Self` refers to.
         # The names with which quoted types are resolved.
         self._namespace: dict[str, Any] = {}
@@ -323,6 +326,7 @@ class _ConverterBuilder:
             if cls in LEAF_CONVERTERS:
                 self.has_decimal |= cls is Decimal
                 return LEAF_CONVERTERS[cls]
+            self.has_enum |= issubclass(cls, enum.Enum)
             build = next((build for matches, build in _BUILDERS if matches(cls)), None)
             if build is not None:
                 return self._build_once(hint, partial(build, self, hint, cls))
@@ -391,6 +395,7 @@ class _ConverterBuilder:
 
     def build_model(self, _hint: Any, cls: type) -> Converter:
         self.has_model = True
+        self.has_enum |= model_has_enum(cls)
         return PydanticConverter(cls, self.options)
 
     def build_sequence(self, hint: Any, cls: type) -> Converter:

@@ -24,7 +24,8 @@ from tq.durable.operations.pauses import pause_at_changed_value
 from tq.errors import InvalidRequest
 from tq.model.step_record import StepRecord
 from tq.serialization.codecs import Codec, JsonCodec
-from tq.serialization.json_values import dump_canonical_json
+from tq.serialization.enum_names import check_members, list_checksums
+from tq.serialization.json_values import ConversionError, dump_canonical_json
 from tq.serialization.layouts import LAYOUTS, LEAVES
 from tq.serialization.model_defaults import iter_omitted_defaults
 from tq.serialization.nested_values import children_of
@@ -42,6 +43,7 @@ FIELDS_MAX: Final = 200  # Per record.
 TEXT_CHARS_MAX: Final = 60
 ARGUMENT_PARTS_MAX: Final = 200  # Per default.
 _RESULT_BYTES_MAX: Final = limits.STEP_LOG_ROW_BYTES_MAX - limits.MIB  # The defaults must not overfill a record.
+_ENUMS_LABEL: Final = "enum members"
 _HASH_PREFIX: Final = "a value with the hash "
 _BUILTIN_ITERATORS: Final = [cls.__iter__ for cls in (list, tuple, set, frozenset, deque, dict, OrderedDict)]
 _CHANGES: Final = OnceLogger()
@@ -56,18 +58,31 @@ class _Default(NamedTuple):
     is_generated: bool = False
 
 
-def to_extras(step_log: StepLog, codec: Codec, value: Any, data: bytes | None) -> dict[str, Any]:
-    """Return the extras for the record of a decoded value, whose serialized form is ``data``."""
-    if type(value) in LEAVES or not _is_checked(codec) or data is None or len(data) > _RESULT_BYTES_MAX:
+def to_extras(
+    step_log: StepLog, codec: Codec, value: Any, data: bytes | None, *, is_signal: bool = False
+) -> dict[str, Any]:
+    """Return the extras for the record of a decoded value, whose serialized form is ``data``.
+
+    A signal keeps its sender's bytes, so the extras also hold the checksums of its enum members (``enum_names.py``).
+    """
+    is_leaf = type(value) in LEAVES and not isinstance(value, enum.Enum)
+    if is_leaf or not _is_checked(codec) or data is None or len(data) > _RESULT_BYTES_MAX:
         return {}
     defaults = _describe_new(_iter_first_uses(value), step_log.recorded_defaults)
     step_log.recorded_defaults.update(defaults)
+    if is_signal and (checksums := list_checksums(value)):
+        defaults[_ENUMS_LABEL] = " ".join(map(str, checksums[:FIELDS_MAX]))
     return {"defaults": defaults, "has_sorted_defaults": True} if defaults else {}
 
 
 def check(step_log: StepLog, name: str, value: Any, record: StepRecord) -> None:
     """Pause at a default that differs in the replayed outcome of the call ``name``."""
     stored = record.defaults or {}
+    try:
+        check_members(value, set(map(int, stored.get(_ENUMS_LABEL, "").split())))
+    except ConversionError as error:
+        problem = f"the value of `{name}` {error.problem.reason}"
+        pause_at_changed_value(step_log, digest(problem.encode(errors="replace")), name, problem)
     for default in _iter_first_uses(value):
         if (old := stored.get(default.label)) is None or (new := _describe(default)) is None:
             continue
