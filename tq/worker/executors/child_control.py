@@ -11,12 +11,16 @@ import os
 import signal
 import socket
 import struct
+from contextlib import suppress
 from subprocess import TimeoutExpired
 from typing import Any, Final
 
 import trio
 
 from tq import portability
+from tq.attempt.info import AttemptInfo
+from tq.worker.lifecycle.sweeper import is_running, list_members, send_signal
+from tq.worker.programs.marks import find_programs_of_others
 
 TERMINATE_TIMEOUT_S: Final = 1.0
 POLL_S: Final = 0.05
@@ -32,8 +36,17 @@ def lead_new_group() -> None:
         os.setpgid(0, 0)
 
 
-def signal_group(leader_pid: int, number: int) -> bool:
-    """Send a signal to all processes in a group, and return whether any received it."""
+def signal_group(leader_pid: int, number: int, attempt: AttemptInfo | None = None) -> bool:
+    """Send a signal to all processes in a group, and return whether any received it.
+
+    With ``attempt``, the programs of the child's other attempts are spared.
+    """
+    if attempt is not None:
+        with suppress(OSError):  # No descriptor is free to read /proc.
+            members = list_members([leader_pid]).keys()
+            if spared := members & find_programs_of_others([attempt]):
+                send_signal(targets := set(filter(is_running, members - spared)), number)
+                return bool(targets)
     try:
         os.killpg(leader_pid, number)
     except ProcessLookupError, PermissionError:  # The rest of the group belongs to another user, or is zombies.
@@ -41,20 +54,20 @@ def signal_group(leader_pid: int, number: int) -> bool:
     return True
 
 
-async def end_group(leader_pid: int) -> None:
+async def end_group(leader_pid: int, attempt: AttemptInfo | None = None) -> None:
     """Terminate the processes in a group, and kill those that are left after a moment or when this is cancelled.
 
     The pause lets programs clean up. For example, ``multiprocessing`` has a process that removes shared memory.
     """
-    is_running = signal_group(leader_pid, signal.SIGTERM)
+    has_members = signal_group(leader_pid, signal.SIGTERM, attempt)
     try:
         with trio.move_on_after(TERMINATE_TIMEOUT_S):
-            while is_running:
+            while has_members:
                 await trio.sleep(POLL_S)
-                is_running = signal_group(leader_pid, 0)
+                has_members = signal_group(leader_pid, 0, attempt)
     finally:
-        if is_running:
-            signal_group(leader_pid, signal.SIGKILL)
+        if has_members:
+            signal_group(leader_pid, signal.SIGKILL, attempt)
 
 
 # ---- forked children ---------------------------------------------------------------------------------

@@ -52,7 +52,7 @@ class AttemptPrograms:
     """The programs of one attempt. Calling the object raises ``Stopped`` if one of them was ended from outside."""
 
     def __init__(self, context: AttemptContext, witness: WitnessClient, *, is_child: bool) -> None:
-        self._context = context
+        self.context = context
         self._witness = witness
         self._is_child = is_child
         self._programs: list[Program] = []
@@ -64,8 +64,8 @@ class AttemptPrograms:
         """Prepare for a new program."""
         self._check_signals()  # This also forgets the programs that have exited.
         for earlier in list(_ending.values()):  # An earlier attempt's programs may still be ignoring SIGTERM.
-            if earlier._context.id == self._context.id and earlier._context.fence != self._context.fence:
-                kill_programs(earlier._context)
+            if earlier.context.id == self.context.id and earlier.context.fence != self.context.fence:
+                kill_programs(earlier.context)
         signal_count = self._witness.start_counting()
         program = Program(self._current_mark, signal_count, CURRENT_STEP.get(), is_shielded)
         self._programs.append(program)
@@ -73,7 +73,7 @@ class AttemptPrograms:
 
     @property
     def _current_mark(self) -> str:
-        return marks.mark_of(self._context, is_cleanup=self._is_stopped or self._context.cancelled)
+        return marks.mark_of(self.context, is_cleanup=self._is_stopped or self.context.cancelled)
 
     def on_started(self, program: Program, popen: subprocess.Popen[Any]) -> None:
         program.popen = popen
@@ -103,17 +103,17 @@ class AttemptPrograms:
         self._check_signals()
 
     def _check_signals(self) -> None:
-        """Stop the attempt if a signal may have hit a program. Without a ``wait`` call, a success is trusted."""
+        """Stop the attempt if a signal may have hit a program. A success is trusted unless it ends a stream."""
         for program in list(self._programs):
             if (popen := program.popen) is not None and not program.is_cut_short:
-                status = 0 if _has_succeeded_unnoticed(popen) else popen.returncode
-                if status is not None:
+                status = _peek_status(popen)
+                if status is not None:  # Python closes its pipes and reaps it only when nothing refers to it.
                     self.forget(program)
-                if status != 0:
+                if status != 0 or (popen.returncode is None and popen.stdout is not None):
                     self._stop_if_signalled(program)
 
     def _stop_if_signalled(self, program: Program) -> None:
-        context = self._context
+        context = self.context
         if context.verdict is not None or context.cancelled or self._witness.count_signals() == program.signal_count:
             return
         if self._is_child and not self._wait_for_drain():
@@ -126,9 +126,9 @@ class AttemptPrograms:
     def _wait_for_drain(self) -> bool:
         """Return whether the worker shuts down. A child's own group also receives a shell script's ``kill 0``."""
         until_ms = _CLOCK.monotonic_ms() + DRAIN_NOTICE_MS
-        while not self._context.draining and _CLOCK.monotonic_ms() < until_ms:
+        while not self.context.draining and _CLOCK.monotonic_ms() < until_ms:
             Event().wait(POLL_S)
-        return self._context.draining
+        return self.context.draining
 
     # ---- ending the programs ---------------------------------------------------------------------------
 
@@ -136,17 +136,19 @@ class AttemptPrograms:
         """Start to end the current programs. Later ones belong to the handler's cleanup, and end after the handler."""
         if not self._is_stopped:
             self._is_stopped = True
-            self._end_in_thread(marks.mark_of(self._context), 0 if is_urgent else CLEANUP_S)
+            self._end_in_thread(marks.mark_of(self.context), 0 if is_urgent else CLEANUP_S)
 
     def on_handler_ended(self, *, waits: bool) -> None:
         """End all programs if the attempt was stopped. With ``waits``, return only when they have exited."""
-        if self._is_stopped or self._context.cancelled:
+        if self._is_stopped or self.context.cancelled:
             self._has_handler_ended.set()
             self.stop(is_urgent=True)
-            self._end_in_thread(marks.mark_of(self._context, is_cleanup=True), 0)
+            self._end_in_thread(marks.mark_of(self.context, is_cleanup=True), 0)
             for thread, programs in list(_ending.items()) if waits else ():
                 if programs is self and thread.is_alive():
                     thread.join()
+        elif self.context.step_log is None:  # Otherwise a step may still be running.
+            self._programs.clear()  # The context is part of a reference cycle, which would keep their pipes open.
 
     def _end_in_thread(self, mark: str, delay_s: float) -> None:
         selected = [mark]
@@ -157,7 +159,7 @@ class AttemptPrograms:
                 self._has_handler_ended.wait(delay_s)
                 self._end(selected)
             except OSError as error:  # No descriptor is free to read /proc.
-                get_log().warning("cannot end a task's subprocesses", id=self._context.id, error=str(error))
+                get_log().warning("cannot end a task's subprocesses", id=self.context.id, error=str(error))
             finally:
                 del _ending[thread]
 
@@ -177,7 +179,7 @@ class AttemptPrograms:
             if poll == 0:
                 hint = "to keep a program running, start it with `start_new_session=True`."
                 event = "ending the subprocesses of a stopped task"
-                get_log().info(event, id=self._context.id, pids=sorted(running), hint=hint)
+                get_log().info(event, id=self.context.id, pids=sorted(running), hint=hint)
             if poll < TERMINATE_POLLS:
                 self.send_signal(running - signalled, signal.SIGTERM)
             else:
@@ -223,10 +225,10 @@ def stop_unless_unwinding() -> None:
         raise Stopped
 
 
-def _has_succeeded_unnoticed(popen: subprocess.Popen[Any]) -> bool:
-    """Return whether a program that the task neither reads nor waits for has exited with 0. It is not reaped."""
-    if popen.returncode is None and popen.stdout is None:
+def _peek_status(popen: subprocess.Popen[Any]) -> int | None:
+    """Return a program's exit status or signal without reaping it, or None if it is running."""
+    if popen.returncode is None:
         with suppress(OSError):
             end = os.waitid(os.P_PID, popen.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-            return end is not None and (end.si_code, end.si_status) == (os.CLD_EXITED, 0)
-    return False
+            return None if end is None else end.si_status
+    return popen.returncode

@@ -8,7 +8,7 @@ or else that of its parent. A process that has left the session has no mark.
 from __future__ import annotations
 
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     import psutil
 
 VARIABLE: Final = "TQ_ATTEMPT"
+WITNESS: Final = "witness"  # The mark of the process in `witness.py`.
 REMEMBERED_MIN: Final = 64
 
 
@@ -54,6 +55,12 @@ def find_programs(marks: Collection[str]) -> set[int]:
     for pid, mark in found.items():
         remember(pid, mark)
     return set(found)
+
+
+def find_programs_of_others(attempts: Iterable[AttemptInfo]) -> set[int]:
+    """Return the processes that belong to any attempt but these."""
+    ignored = {WITNESS, *(mark for attempt in attempts for mark in list_marks(attempt))}
+    return {pid for pid, mark in read_marks().items() if mark not in ignored}
 
 
 def read_marks() -> dict[int, str]:

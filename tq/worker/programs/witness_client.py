@@ -15,7 +15,6 @@ from tq.util.interrupt_safe import new_lock
 from tq.util.warn_once import OnceLogger
 from tq.worker.programs import marks, witness
 
-MARK: Final = "witness"
 RESPONSE_TIMEOUT_S: Final = 5
 _once_log: Final = OnceLogger("tq.worker")
 
@@ -39,7 +38,7 @@ class WitnessClient:
                     self._socket, self._earlier_count = _start_witness(), self._count
                 except (OSError, subprocess.CalledProcessError) as error:
                     message = "tq: cannot start a helper process, so a signal can end a task's subprocess unnoticed: %s"
-                    _once_log.warn(MARK, message, error)
+                    _once_log.warn(marks.WITNESS, message, error)
             return self._count
 
     def count_signals(self) -> int:
@@ -77,7 +76,7 @@ def _start_witness() -> socket.socket:
     with other_end:
         other_end.setblocking(True)  # Override the default socket timeout.
         command = [portability.python_executable(), "-I", "-S", witness.__file__]
-        null, environ = subprocess.DEVNULL, os.environ | {marks.VARIABLE: MARK}
+        null, environ = subprocess.DEVNULL, os.environ | {marks.VARIABLE: marks.WITNESS}
         run = partial(subprocess.run, stdin=other_end.fileno(), stdout=null, stderr=null, cwd="/", env=environ)
         try:
             Context().run(run, command, check=True)  # The process must not count as the calling task's program.

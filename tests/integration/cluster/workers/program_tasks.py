@@ -107,9 +107,12 @@ def process_pool():
     return ProcessPoolExecutor(1, get_context("fork"))
 
 
-@app.task(name="finish", queue=QUEUE)
 def finish(name: str) -> None:
     subprocess.Popen(command(name))
+
+
+app.task(name="finish", queue=QUEUE)(finish)
+app.task(name="finish_in_child", queue=QUEUE, executor="process")(finish)
 
 
 @app.task(name="share", queue=QUEUE)
@@ -142,7 +145,11 @@ app.task(name="end_group", queue=QUEUE, executor="process")(end_children)
 def unchanged(name: str) -> list[object]:
     """Return what programs observe that could differ in a task."""
     os.putenv("SET_IN_C", "yes")
+    open_files = psutil.Process().num_fds()
+    for _ in range(50):
+        os.popen("true").read()
     return [
+        psutil.Process().num_fds() - open_files < 25,
         subprocess.check_output("read answer < /dev/tty; echo $answer $SET_IN_C", shell=True, text=True),
         [subprocess.call([sys.executable, "-ISc", f"import os; os.{call}()"]) for call in ("setsid", "setpgrp")],
         os.waitstatus_to_exitcode(os.system(b"""test "$0 it's" = 'sh it'"'"s && exit 7 # comment""")),

@@ -73,10 +73,11 @@ def rig(sandbox: Sandbox, shared_broker: Broker, client: Client):
 @pytest.mark.parametrize("host", CASES)
 def test_cancellation_ends_only_the_programs_of_its_attempt(rig: Rig, host: str) -> None:
     rig.start_host(host)
-    assert rig.client.wait(rig.begin("finish", "finished"), WAIT_S).state == "completed"
+    finished = {"finished": "finish"} | ({"finished.child": "finish_in_child"} if host == "worker" else {})
+    assert {rig.client.wait(id, WAIT_S).state for id in rig.begin_all(finished).values()} == {"completed"}
     ids = rig.begin_all({"run.sharing": "share"}) | rig.begin_all(CASES[host])
     rig.begin("thread", "run.bystander")
-    others = {"finished", "run.bystander", "resource", "session", "daemon", "process_pool"}
+    others = {*finished, "run.bystander", "resource", "session", "daemon", "process_pool"}
     eventually("the other programs have started", lambda: others <= rig.list_running(), rig.worker, WAIT_S)
     for id in ids.values():
         rig.client.cancel(id)
@@ -89,6 +90,7 @@ def test_cancellation_ends_only_the_programs_of_its_attempt(rig: Rig, host: str)
         info = rig.client.wait(rig.submit(f"end_{name}", name), WAIT_S)
         assert (info.state, len(rig.pids(name))) == ("completed", 1)
         (rig.sandbox.folder / f"{name}.started").unlink()
+    assert rig.list_running() == others
 
 
 @pytest.mark.parametrize(("host", "number"), [("worker", signal.SIGTERM), ("embedded", signal.SIGINT)])
@@ -125,7 +127,7 @@ def test_retry_never_overlaps_a_program_and_programs_behave_as_usual(rig: Rig) -
         launcher = f"{SET_TERMINAL}; os.execv(sys.argv[2], sys.argv[2:])"
         rig.start_host("worker", prefix=(sys.executable, "-c", launcher, os.ttyname(terminal)))
         os.write(keyboard, b"secret\n")
-        assert json.loads(rig.client.wait(rig.submit("unchanged"), WAIT_S).result) == ["secret yes\n", [0, 0], 7]
+        assert json.loads(rig.client.wait(rig.submit("unchanged"), WAIT_S).result) == [True, "secret yes\n", [0, 0], 7]
 
         rig.submit("retried", "retried", timeout=0.7, retry=Retry(max_attempts=100, backoff_base=0.01))
         eventually("three attempts have started", lambda: len(rig.pids("retried")) >= 3, rig.worker, WAIT_S)
