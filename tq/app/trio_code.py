@@ -23,7 +23,6 @@ from tq.durable.operations.pauses import pause_if_matched
 from tq.errors import ConfigError
 from tq.util.error_chain import find_causes
 from tq.util.event_loop import current_loop_library
-lazy from tq.runtime import trio_order
 
 if TYPE_CHECKING:
     from tq.durable.run import StepLog
@@ -31,7 +30,6 @@ if TYPE_CHECKING:
 _ADVICE: Final = (
     '. This task runs on asyncio. For code that uses trio, use `App(runtime="trio")` or `@app.task(runtime="trio")`.'
 )
-_TRIO_FREE_MODULES: Final[set[str]] = set()
 _LIBRARY_DIRECTORIES: Final = ("site-packages", "dist-packages")
 _NESTED_IMPORT: Final = re.compile(rb"^[ \t]+(?:import|from) ", re.MULTILINE)
 
@@ -80,15 +78,6 @@ def reject_trio_imports(definitions: Sequence[Definition], helpers: Sequence[obj
                 f'{name}, which imports trio. Give the app or the task `runtime="trio"`, or `runtime="asyncio"` if '
                 "the task does not call trio."
             )
-
-
-def fix_order_if_using_trio(definition: Definition) -> None:
-    """Have an embedded worker fix trio's order if a ``def`` task may call ``trio.run``.
-
-    The task may start a step history there, and a replay must repeat the order before its first step too.
-    """
-    if trio_order.is_awaiting_demand() and _find_trio_import(definition, (), _TRIO_FREE_MODULES) is not None:
-        trio_order.require_fifo_scheduling()
 
 
 def _find_trio_import(definition: Definition, helpers: Sequence[object], checked: set[str]) -> str | None:

@@ -22,7 +22,7 @@ from typing import Final
 
 from tq.runtime.frames import frames_from, thread_frame
 from tq.runtime.standard_locks import standard_locks
-from tq.runtime.thread_interrupt import INJECTION, cancel_exception, is_in_critical_section, raise_in_thread
+from tq.runtime.thread_interrupt import cancel_exception, is_in_critical_section, raise_in_thread
 from tq.system import RealClock
 from tq.util.host_process import has_embedded_worker
 from tq.util.interrupt_safe import Event, release_if_owned, release_own_locks
@@ -45,7 +45,7 @@ class _State:
 
 def can_interrupt() -> bool:
     """Return whether ``interrupt`` has an effect. An embedded worker could not restart to repair its damage."""
-    return not has_embedded_worker() and INJECTION.is_available()
+    return not has_embedded_worker()
 
 
 def interrupt(thread_id: int) -> None:
@@ -75,8 +75,7 @@ def is_committing(thread_id: int) -> bool:
 
 def cancel_interrupt(thread_id: int) -> None:
     """Cancel a pending ``interrupt``. The exception may already have been raised, but it will not be raised later."""
-    if INJECTION.is_available():
-        cancel_exception(thread_id)
+    cancel_exception(thread_id)
 
 
 def interrupt_count() -> int:

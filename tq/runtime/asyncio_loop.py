@@ -6,9 +6,7 @@ import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import Context as Variables
-from typing import Any, Final
-
-from tq.runtime.capability import Capability
+from typing import Any
 
 
 def running_loop() -> Any:
@@ -22,7 +20,7 @@ def running_loop() -> Any:
 
 def shows_ready_callbacks(loop: Any) -> bool:
     """Return whether ``ready_variables`` works for this loop. It does not for uvloop, for example."""
-    return hasattr(loop, "_ready") and READY_CALLBACKS.is_available()
+    return hasattr(loop, "_ready")
 
 
 def ready_variables(loop: Any) -> list[Variables]:
@@ -31,17 +29,14 @@ def ready_variables(loop: Any) -> list[Variables]:
 
 
 def drop_ready_callbacks(loop: Any) -> None:
-    """Keep the loop from running the callbacks that are ready, if it shows them.
-
-    This never runs a probe, because it is called directly after a fork.
-    """
-    if hasattr(loop, "_ready") and READY_CALLBACKS.result is not False:
+    """Keep the loop from running the callbacks that are ready, if it shows them."""
+    if hasattr(loop, "_ready"):
         loop._ready.clear()
 
 
 def without_running_loop() -> AbstractContextManager[None]:
     """Hide this thread's asyncio loop during the block, so that the block can start another one."""
-    return _without_running_loop() if running_loop() is not None and LOOP_HIDING.is_available() else nullcontext()
+    return _without_running_loop() if running_loop() is not None else nullcontext()
 
 
 @contextmanager
@@ -97,32 +92,3 @@ def asyncio_probe(probe: Callable[[], Coroutine[Any, Any, bool]]) -> Callable[[]
             return runner.run(probe())
 
     return run
-
-
-@asyncio_probe
-async def _probe_ready_callbacks() -> bool:
-    loop, variables = running_loop(), Variables()
-    loop.call_soon(int, context=variables)
-    return [each is variables for each in ready_variables(loop)] == [True]
-
-
-@asyncio_probe
-async def _probe_loop_hiding() -> bool:
-    import asyncio
-
-    task = asyncio.current_task()
-    with _without_running_loop():
-        could_run = asyncio_probe(lambda: asyncio.sleep(0, True))()
-    return could_run and asyncio.current_task() is task
-
-
-READY_CALLBACKS: Final = Capability(
-    "list the ready callbacks of an asyncio loop",
-    "A durable task gets a fixed number of loop iterations between two outcomes, as on uvloop.",
-    _probe_ready_callbacks,
-)
-LOOP_HIDING: Final = Capability(
-    "hide a running asyncio loop",
-    "Under `tq.testing`, a `def` handler sees the loop of an async test, so it cannot call `asyncio.run`.",
-    _probe_loop_hiding,
-)

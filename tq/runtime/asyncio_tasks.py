@@ -16,10 +16,6 @@ from tq.runtime.frames import module_of
 
 def futures_waiting_for(task: Any) -> list[Any]:
     """Return the task, followed by the futures and tasks that wait for it directly or indirectly, nearest first."""
-    return _futures_waiting_for(task) if WAITERS.is_available() else [task]
-
-
-def _futures_waiting_for(task: Any) -> list[Any]:
     is_future = sys.modules["asyncio"].isfuture
     found, visited = [task], {task}
     for future in found:  # The list grows while it is traversed.
@@ -65,10 +61,6 @@ def anyio_scope_host(scope: Any) -> Any:
 
 def awaited_futures(task: Any) -> list[Any] | None:
     """Return the futures that a task awaits: directly, in ``gather`` or in ``asyncio.wait``. None means unknown."""
-    return _awaited_futures(task) if AWAITED_FUTURES.is_available() else None
-
-
-def _awaited_futures(task: Any) -> list[Any] | None:
     if task._fut_waiter is None:  # The task is ready to run.
         return None
     remaining, found = [task._fut_waiter], []
@@ -86,34 +78,11 @@ def _awaited_futures(task: Any) -> list[Any] | None:
 
 
 def has_unretrieved_exception(task: Any) -> bool:
-    """Return whether a finished task has an exception that nothing has retrieved yet, or False if that is unknown."""
-    return RETRIEVAL.is_available() and _has_unretrieved_exception(task)
-
-
-def _has_unretrieved_exception(task: Any) -> bool:
+    """Return whether a finished task has an exception that nothing has retrieved yet."""
     return bool(task._log_traceback)
 
 
 # ---- Probes ------------------------------------------------------------------------------------------
-
-
-@asyncio_probe
-async def _probe_waiters() -> bool:
-    import asyncio
-
-    async def wait_for(future: Any) -> None:
-        await future
-
-    gate = asyncio.Event()
-    async with asyncio.TaskGroup() as group:
-        inner = asyncio.create_task(gate.wait())
-        gathering = asyncio.create_task(wait_for(asyncio.gather(inner)))
-        waiting = group.create_task(asyncio.wait([gathering]))
-        await asyncio.sleep(0)
-        gate.set()
-        found = _futures_waiting_for(inner)
-    tasks = [future for future in found if isinstance(future, asyncio.Task)]
-    return tasks == [inner, gathering, waiting, asyncio.current_task()]
 
 
 @asyncio_probe
@@ -127,51 +96,9 @@ async def _probe_anyio_scopes() -> bool:
     return host is asyncio.current_task()
 
 
-@asyncio_probe
-async def _probe_awaited_futures() -> bool:
-    import asyncio
-
-    future = asyncio.get_running_loop().create_future()
-    task = asyncio.create_task(asyncio.wait([asyncio.gather(future)]))
-    await asyncio.sleep(0)
-    future.set_result(None)
-    return _awaited_futures(task) == [future]
-
-
-@asyncio_probe
-async def _probe_retrieval() -> bool:
-    import asyncio
-
-    async def fail() -> None:
-        raise LookupError
-
-    task = asyncio.create_task(fail())
-    await asyncio.sleep(0)
-    try:
-        was_unretrieved = _has_unretrieved_exception(task)
-    finally:
-        task.exception()
-    return was_unretrieved and not _has_unretrieved_exception(task)
-
-
-WAITERS: Final = Capability(
-    "find the asyncio tasks that wait for a task",
-    "A replay waits for an asyncio timeout again, and a step error that another task caught may be retried.",
-    _probe_waiters,
-)
 ANYIO_SCOPES: Final = Capability(
     "find the asyncio task of an anyio cancel scope",
     "A replay waits for an anyio timeout again, and a step error that left an anyio task group may be retried.",
     _probe_anyio_scopes,
     library="anyio",
-)
-AWAITED_FUTURES: Final = Capability(
-    "find the futures that an asyncio task awaits",
-    "A durable task with several asyncio branches is suspended only after the usual idle period.",
-    _probe_awaited_futures,
-)
-RETRIEVAL: Final = Capability(
-    "tell whether the exception of an asyncio task was retrieved",
-    "A step error in an asyncio task that nothing has awaited yet may count as handled, and is then not retried.",
-    _probe_retrieval,
 )

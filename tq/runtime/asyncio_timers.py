@@ -1,9 +1,8 @@
 """Lists the timers of an asyncio loop, and finds out what each one does.
 
 The standard loop keeps its timers in a private heap. Other loops, such as uvloop, hide them, so ``track_timers`` wraps
-their public ``call_at`` and ``call_later``. No callback is recognized by its name, because the names change between
-Python versions: the probe observes which callback ``asyncio.sleep`` uses, and a timeout's target is found among the
-objects that its callback refers to.
+their public ``call_at`` and ``call_later``. A timeout's target is found among the objects that its callback refers
+to.
 """
 
 from __future__ import annotations
@@ -18,15 +17,11 @@ from dataclasses import dataclass
 from typing import Any, Final
 from weakref import ref
 
-from tq.runtime.asyncio_loop import asyncio_probe
 from tq.runtime.asyncio_tasks import anyio_scope_host, callback_referents, is_defined_by_asyncio
-from tq.runtime.capability import Capability
 
 _TRACKED: Final = "tq_tracked_timers"  # The attribute of a wrapped loop that holds its timers.
-_PROBE_DELAY_S: Final = 3600
 _PACKAGE_DIRECTORIES: Final = frozenset({"site-packages", "dist-packages"})
 _WAKING_MODULES: Final = ("asyncio.locks", "asyncio.queues", "asyncio.taskgroups", "asyncio.timeouts", "anyio.")
-_sleep_callbacks: Final[list[object]] = []  # Filled by the probe.
 
 
 @dataclass(eq=False)
@@ -40,8 +35,8 @@ class Timer:
     handle: Any = None
 
     def is_sleep(self) -> bool:
-        """Return whether the timer is known to end an ``asyncio.sleep``."""
-        return SLEEPS.is_available() and any(self.callback is callback for callback in _sleep_callbacks)
+        """Return whether the timer ends an ``asyncio.sleep``."""
+        return self.callback is sys.modules["asyncio.futures"]._set_result_unless_cancelled
 
     def is_housekeeping(self) -> bool:
         """Return whether an installed library has set the timer for its own purposes, such as closing idle connections.
@@ -62,11 +57,12 @@ class Timer:
 
         ``loop.call_later(delay, task.cancel)`` counts as such a timeout too.
         """
-        return self._interrupts() if TIMEOUT_TARGETS.is_available() and not self.is_sleep() else []
+        return [] if self.is_sleep() else self._interrupts()
 
     def abandons(self) -> list[Any]:
         """Return the tasks for which ``asyncio.as_completed`` stops waiting, if the timer is its timeout."""
-        return self._abandons() if TIMEOUT_TARGETS.is_available() else []
+        is_future = sys.modules["asyncio"].isfuture
+        return [item for value in self._referents() if isinstance(value, set) for item in value if is_future(item)]
 
     def fire(self) -> None:
         """Make the timer expire now."""
@@ -83,10 +79,6 @@ class Timer:
         if is_future(owner):
             return [owner] if self.callback == owner.cancel else []  # type: ignore[union-attr]
         return list(filter(is_future, self._referents()))
-
-    def _abandons(self) -> list[Any]:
-        is_future = sys.modules["asyncio"].isfuture
-        return [item for value in self._referents() if isinstance(value, set) for item in value if is_future(item)]
 
     def _referents(self) -> Iterator[Any]:
         """Yield the objects that the callback refers to, if asyncio defines it. Other callbacks could do anything."""
@@ -108,7 +100,7 @@ def list_timers(loop: Any) -> list[Timer] | None:
 
 
 def _has_timer_heap(loop: Any) -> bool:
-    return hasattr(loop, "_scheduled") and TIMER_HEAP.is_available()
+    return hasattr(loop, "_scheduled")
 
 
 def _heap_timers(loop: Any) -> list[Timer]:
@@ -169,76 +161,3 @@ class _TrackedCallback:
         timer, self.timer = self.timer, None
         if timer is not None:
             timer.callback(*timer.args)
-
-
-# ---- Probes ------------------------------------------------------------------------------------------
-
-
-@asyncio_probe
-async def _probe_timer_heap() -> bool:
-    loop, variables = sys.modules["asyncio"].get_running_loop(), Variables()
-    handle = loop.call_later(_PROBE_DELAY_S, int, "1", context=variables)
-    (timer,) = _heap_timers(loop)
-    return (timer.handle, timer.callback, timer.args) == (handle, int, ("1",)) and timer.variables is variables
-
-
-async def _start_with_timer(awaitable: Callable[[], Any]) -> tuple[Any, Timer]:
-    """Await something in a new task. Return the task and the only timer that it has set."""
-    asyncio = sys.modules["asyncio"]
-    loop = asyncio.get_running_loop()
-    tracked = getattr(loop, _TRACKED, None) or _TrackedTimers(loop)
-    earlier = tracked.timers()
-
-    async def run() -> None:
-        with suppress(TimeoutError):
-            await awaitable()
-
-    task = asyncio.create_task(run())
-    await asyncio.sleep(0)
-    (timer,) = [timer for timer in tracked.timers() if timer not in earlier]
-    return task, timer
-
-
-@asyncio_probe
-async def _probe_sleeps() -> bool:
-    import asyncio
-
-    never = asyncio.get_running_loop().create_future()
-    _, first = await _start_with_timer(lambda: asyncio.sleep(_PROBE_DELAY_S))
-    _, second = await _start_with_timer(lambda: asyncio.sleep(_PROBE_DELAY_S))
-    _, timeout = await _start_with_timer(lambda: asyncio.wait([never], timeout=_PROBE_DELAY_S))
-    _sleep_callbacks[:] = [first.callback]
-    return first.callback is second.callback is not timeout.callback
-
-
-@asyncio_probe
-async def _probe_timeout_targets() -> bool:
-    import asyncio
-
-    never = asyncio.get_running_loop().create_future()
-
-    async def in_timeout() -> None:
-        async with asyncio.timeout(_PROBE_DELAY_S):
-            await asyncio.Event().wait()
-
-    task, timeout = await _start_with_timer(in_timeout)
-    _, wait = await _start_with_timer(lambda: asyncio.wait([never], timeout=_PROBE_DELAY_S))
-    _, as_completed = await _start_with_timer(lambda: next(iter(asyncio.as_completed([never], timeout=_PROBE_DELAY_S))))
-    return timeout._interrupts() == [task] and len(wait._interrupts()) == 1 and as_completed._abandons() == [never]
-
-
-TIMER_HEAP: Final = Capability(
-    "list the timers of an asyncio loop",
-    "A durable task keeps its slot while it waits on a loop that it started itself, as with `asyncio.run`.",
-    _probe_timer_heap,
-)
-SLEEPS: Final = Capability(
-    "tell `asyncio.sleep` from a timeout",
-    "A waiting durable task keeps its slot while one of its branches is in `asyncio.sleep`.",
-    _probe_sleeps,
-)
-TIMEOUT_TARGETS: Final = Capability(
-    "find the task that an asyncio timeout interrupts",
-    "A replay waits for an asyncio timeout again.",
-    _probe_timeout_targets,
-)

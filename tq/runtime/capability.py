@@ -1,4 +1,4 @@
-"""Probes whether a private part of Python or of a library still behaves as tq expects."""
+"""Probes whether a private part of a library still behaves as tq expects. Tests cover those of Python itself."""
 
 from __future__ import annotations
 

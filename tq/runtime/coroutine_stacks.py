@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import AsyncIterator, Generator
-from types import AsyncGeneratorType, FrameType, coroutine
+from types import AsyncGeneratorType, FrameType
 from typing import Any, Final
 
 from tq.runtime.asyncio_loop import asyncio_probe
@@ -21,11 +20,7 @@ _JOINING_FUNCTIONS: Final[dict[str, tuple[str, ...]]] = {
 
 
 def coroutine_frames(awaitable: Any) -> list[FrameType]:
-    """Return the frames of a suspended coroutine, outermost first. The list is empty if they cannot be inspected."""
-    return _coroutine_frames(awaitable) if COROUTINE_STACKS.is_available() else []
-
-
-def _coroutine_frames(awaitable: Any) -> list[FrameType]:
+    """Return the frames of a suspended coroutine, outermost first."""
     frames = []
     while awaitable is not None:
         for frame_name, awaited_name in _ATTRIBUTES:
@@ -55,27 +50,6 @@ def _is_joining(frames: list[FrameType]) -> bool:
 # ---- Probes ------------------------------------------------------------------------------------------
 
 
-def _probe_coroutine_stacks() -> bool:
-    @coroutine
-    def block() -> Generator[None]:
-        yield
-
-    async def generate() -> AsyncIterator[None]:
-        await block()
-        yield
-
-    async def iterate() -> None:
-        async for _ in generate():
-            pass
-
-    running = iterate()
-    running.send(None)
-    try:
-        return [frame.f_code.co_name for frame in _coroutine_frames(running)] == ["iterate", "generate", "block"]
-    finally:
-        running.close()
-
-
 def _probe_joins() -> bool:
     import asyncio
 
@@ -84,7 +58,7 @@ def _probe_joins() -> bool:
     results = []
 
     async def inspect_parent(parent: Any) -> None:
-        results.append(_is_joining(_coroutine_frames(parent)))
+        results.append(_is_joining(coroutine_frames(parent)))
 
     async def on_trio() -> None:
         async with trio.open_nursery() as nursery:
@@ -99,11 +73,6 @@ def _probe_joins() -> bool:
     return asyncio_probe(on_asyncio)()
 
 
-COROUTINE_STACKS: Final = Capability(
-    "inspect the stacks of coroutines",
-    "A durable task with several branches is suspended later, or keeps its slot while a branch is in `trio.sleep`.",
-    _probe_coroutine_stacks,
-)
 JOINS: Final = Capability(
     "recognize the end of a nursery or task group",
     "A durable task that waits in a nursery or task group is suspended only after the usual idle period.",

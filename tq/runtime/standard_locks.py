@@ -7,17 +7,11 @@ from __future__ import annotations
 
 import logging
 import threading
-from typing import Any, Final
-
-from tq.runtime.capability import Capability
+from typing import Any
 
 
 def standard_locks() -> list[threading.RLock]:
     """Return the locks of ``logging``, of each of its handlers, and of the table of threads."""
-    return _find_locks() if STANDARD_LOCKS.is_available() else []
-
-
-def _find_locks() -> list[threading.RLock]:
     handlers = [reference() for reference in list(vars(logging)["_handlerList"])]
     # `dictConfig` empties that list, although loggers that it does not name keep their handlers.
     for logger in [logging.root, *logging.root.manager.loggerDict.copy().values()]:
@@ -26,16 +20,3 @@ def _find_locks() -> list[threading.RLock]:
     locks += [getattr(handler, "lock", None) for handler in handlers]
     # A handler may have replaced its lock with one that has no owner.
     return [lock for lock in locks if type(lock) is type(threading.RLock())]
-
-
-def _probe() -> bool:
-    handler = logging.Handler()
-    expected = [vars(logging)["_lock"], vars(threading)["_active_limbo_lock"], handler.lock]
-    return all(lock in _find_locks() for lock in expected)
-
-
-STANDARD_LOCKS: Final = Capability(
-    "release the logging locks of an interrupted thread",
-    "If a timeout leaves one of them locked, the worker recovers by restarting.",
-    _probe,
-)

@@ -9,12 +9,10 @@ import contextvars
 from types import FrameType
 from typing import Final
 
-from tq.runtime.asyncio_loop import asyncio_probe
 from tq.runtime.capability import Capability
 from tq.runtime.frames import current_frames
 
 _PROBE_MARK: Final = contextvars.ContextVar[bool]("tq_probe")
-_FALLBACK: Final = "If a subtask of a handler blocks the loop, the worker restarts without failing that attempt."
 
 
 def scheduled_variables(frame: FrameType) -> contextvars.Context | None:
@@ -39,7 +37,8 @@ def _probe_trio() -> bool:
     return trio.run(_finds_own_variables)
 
 
-TRIO_TASK: Final = Capability("find the task that blocks a trio event loop", _FALLBACK, _probe_trio)
-ASYNCIO_TASK: Final = Capability(
-    "find the task that blocks an asyncio event loop", _FALLBACK, asyncio_probe(_finds_own_variables)
+TRIO_TASK: Final = Capability(
+    "find the task that blocks a trio event loop",
+    "If a subtask of a handler blocks the loop, the worker restarts without failing that attempt.",
+    _probe_trio,
 )

@@ -2,8 +2,7 @@
 
 Trio reverses each batch of ready tasks at random, so that programs do not rely on their order. The branches of a
 durable task would then take a lock in another order on replay. Trio has no public setting for this, so its private
-random generator is replaced, which affects all trio code in the process. An embedded worker therefore does that only
-once it runs a task that needs it.
+random generator is replaced, which affects all trio code in the process.
 
 Trio also orders timers with equal deadlines by their memory address. Such ties are common on a virtual clock, so the
 timers are numbered in the order in which they were set instead.
@@ -29,38 +28,26 @@ _timer_numbers = count()
 
 
 class _SharedPatches:
-    """Keeps trio patched from ``apply`` until no block is open. Blocks on different threads can end in any order."""
+    """Keeps trio patched while any block is open. Blocks on different threads can end in any order."""
 
     def __init__(self) -> None:
         self._lock = Lock()
         self._patches = ExitStack()
         self._open_blocks = 0
-        self._is_applied = False
 
     def __enter__(self) -> None:
         with self._lock:
-            self._open_blocks += 1
-
-    @property
-    def is_awaiting_demand(self) -> bool:
-        return bool(self._open_blocks) and not self._is_applied
-
-    def apply(self) -> None:
-        if self._is_applied:  # Handlers' threads can be interrupted, so they must rarely take the lock.
-            return
-        with self._lock:
-            if self._open_blocks and not self._is_applied:
+            if not self._open_blocks:
                 if TASK_ORDER.is_available():
                     self._patches.enter_context(_ordered_tasks())
                 if TIMER_ORDER.is_available():
                     self._patches.enter_context(_ordered_timers())
-                self._is_applied = True
+            self._open_blocks += 1
 
     def __exit__(self, *_error: object) -> None:
         with self._lock:
             self._open_blocks -= 1
             if not self._open_blocks:
-                self._is_applied = False
                 self._patches.close()
 
 
@@ -71,25 +58,7 @@ _PATCHES: Final = _SharedPatches()
 def fifo_scheduling() -> Iterator[None]:
     """Run ready trio tasks, and timers with equal deadlines, first in, first out during the block."""
     with _PATCHES:
-        _PATCHES.apply()
         yield
-
-
-@contextmanager
-def fifo_scheduling_on_demand() -> Iterator[None]:
-    """Like ``fifo_scheduling``, but leave trio unchanged until ``require_fifo_scheduling`` is called."""
-    with _PATCHES:
-        yield
-
-
-def is_awaiting_demand() -> bool:
-    """Return whether a block of ``fifo_scheduling_on_demand`` is open and has left trio unchanged so far."""
-    return _PATCHES.is_awaiting_demand
-
-
-def require_fifo_scheduling() -> None:
-    """Fix trio's order for the rest of the open blocks of ``fifo_scheduling_on_demand``, if there are any."""
-    _PATCHES.apply()
 
 
 class _AlwaysReverse:

@@ -14,7 +14,7 @@ import trio
 from tests.unit.runtime.removal import remove
 from tq import App, Retry, sleep, step
 from tq.durable.replay.cancellations import has_loop_timeout, track_timeouts
-from tq.runtime import asyncio_tasks, asyncio_timers, coroutine_stacks, trio_scopes
+from tq.runtime import asyncio_tasks, asyncio_timers, trio_scopes
 from tq.runtime.asyncio_timers import list_timers
 from tq.testing import memory_broker
 from tq.worker.context import CURRENT, Context
@@ -179,28 +179,13 @@ def test_handmade_timeout_fires_and_a_replay_waits_for_it(runtime, form):
 @pytest.mark.parametrize(
     ("capability", "runtime", "form"),
     [
-        (asyncio_tasks.WAITERS, "asyncio", asyncio_wait),
         (asyncio_tasks.ANYIO_SCOPES, "asyncio", anyio_around_a_task),
-        (asyncio_timers.TIMEOUT_TARGETS, "asyncio", asyncio_timeout),
         (trio_scopes.CANCEL_SCOPES, "trio", trio_move_on_after),
     ],
 )
 def test_replay_waits_for_a_timeout_that_it_cannot_find(monkeypatch, capability, runtime, form):
     remove(monkeypatch, capability)
     assert run_twice(runtime, form) == [TIMEOUT_S, TIMEOUT_S]
-
-
-@pytest.mark.parametrize(
-    ("capability", "runtime", "form"),
-    [
-        (asyncio_timers.TIMER_HEAP, "asyncio", asyncio_only_as_completed),
-        (asyncio_timers.SLEEPS, "asyncio", asyncio_timeout),
-        (coroutine_stacks.COROUTINE_STACKS, "trio", trio_fail_at),
-    ],
-)
-def test_timeout_does_not_need_the_capability(monkeypatch, capability, runtime, form):
-    remove(monkeypatch, capability)
-    assert run_twice(runtime, form) == [TIMEOUT_S, 0]
 
 
 @pytest.mark.parametrize("runtime", ["trio", "asyncio"])
@@ -310,7 +295,7 @@ def test_loop_with_unknown_timers_prevents_a_suspension(monkeypatch):
         return has_loop_timeout(new_context())
 
     assert not asyncio.run(look())
-    remove(monkeypatch, asyncio_timers.TIMER_HEAP)
+    monkeypatch.setattr(asyncio_timers, "_has_timer_heap", lambda loop: False)
     assert asyncio.run(look())
 
 

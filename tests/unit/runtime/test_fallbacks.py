@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-import sys
-import threading
-from concurrent.futures import ThreadPoolExecutor
-
 import anyio
 import pytest
 import structlog
 
 from tests.unit.runtime.removal import assert_probe_fails, remove
 from tq import App, Retry, sleep, step
-from tq.runtime import asyncio_loop, asyncio_tasks, coroutine_stacks, frames, trio_scopes
+from tq.runtime import coroutine_stacks, trio_scopes
 from tq.runtime.startup import CAPABILITIES, probe_capabilities
 from tq.testing import memory_broker
 from tq.worker.logs.warnings import warn_missing_capability
@@ -69,10 +64,6 @@ def test_durable_task_completes_without_any_capability(monkeypatch, runtime):
     assert sorted(calls) == ["a", "b", "fails", "handled", "last"]
 
 
-async def in_gather():
-    await asyncio.gather(sleep(HOUR), sleep(HOUR))
-
-
 async def in_task_group():
     async with anyio.create_task_group() as group:
         group.start_soon(sleep, HOUR)
@@ -81,9 +72,8 @@ async def in_task_group():
 @pytest.mark.parametrize(
     ("capability", "runtime", "wait"),
     [
-        (asyncio_tasks.AWAITED_FUTURES, "asyncio", in_gather),
         (coroutine_stacks.JOINS, "asyncio", in_task_group),
-        (coroutine_stacks.COROUTINE_STACKS, "trio", in_task_group),
+        (coroutine_stacks.JOINS, "trio", in_task_group),
     ],
 )
 def test_task_is_suspended_later_if_its_branches_cannot_be_inspected(monkeypatch, capability, runtime, wait):
@@ -105,59 +95,6 @@ def test_task_is_suspended_later_if_its_branches_cannot_be_inspected(monkeypatch
         assert states() == ["waiting", "waiting"]
         remove(monkeypatch, capability)
         assert states() == ["running", "waiting"]
-
-
-def test_thread_stacks(monkeypatch):
-    stack = frames.frames_from(frames.thread_frame(threading.get_ident()))
-    assert monkeypatch in [frames.argument_of(frame, test_thread_stacks, "monkeypatch") for frame in stack]
-    monkeypatch.setattr(sys, "_current_frames", dict)
-    assert_probe_fails(monkeypatch, frames.THREAD_STACKS)
-    assert frames.thread_frame(threading.get_ident()) is None
-
-
-def test_pool_jobs(monkeypatch):
-    with ThreadPoolExecutor(1) as pool:
-        future = pool.submit(frames.running_pool_futures)
-        assert future.result() == [future]
-        remove(monkeypatch, frames.POOL_JOBS)
-        assert pool.submit(frames.running_pool_futures).result() == []
-
-
-def test_loop_hiding(monkeypatch):
-    async def is_hidden():
-        with asyncio_loop.without_running_loop():
-            return asyncio_loop.running_loop() is None
-
-    assert asyncio.run(is_hidden())
-    monkeypatch.delattr(asyncio, "_leave_task")
-    assert_probe_fails(monkeypatch, asyncio_loop.LOOP_HIDING)
-    assert not asyncio.run(is_hidden())
-
-
-def test_ready_callbacks(monkeypatch):
-    async def does_run():
-        calls = []
-        asyncio.get_running_loop().call_soon(calls.append, 1)
-        asyncio_loop.drop_ready_callbacks(asyncio.get_running_loop())
-        await asyncio.sleep(0)
-        return bool(calls)
-
-    assert not asyncio.run(does_run())
-    remove(monkeypatch, asyncio_loop.READY_CALLBACKS)
-    assert asyncio.run(does_run())
-
-
-def test_retrieval(monkeypatch):
-    async def is_unretrieved():
-        future = asyncio.get_running_loop().create_future()
-        future.set_exception(LookupError())
-        result = asyncio_tasks.has_unretrieved_exception(future)
-        future.exception()
-        return result
-
-    assert asyncio.run(is_unretrieved())
-    remove(monkeypatch, asyncio_tasks.RETRIEVAL)
-    assert not asyncio.run(is_unretrieved())
 
 
 def test_probe_notices_an_attribute_that_has_changed_its_meaning(monkeypatch):

@@ -243,7 +243,8 @@ def _list_paths(node: ast.AST) -> list[list[str]]:
     """Return each name in the code, followed by the attributes that are read from it."""
     attributes: list[str] = []
     while isinstance(node, ast.Attribute):
-        node, attributes = node.value, [node.attr, *attributes]
+        attributes.insert(0, node.attr)
+        node = node.value
     if isinstance(node, ast.Name):
         return [[node.id, *attributes]]
     return [path for child in ast.iter_child_nodes(node) for path in _list_paths(child)]

@@ -18,7 +18,7 @@ from tq.durable.history.entries import Entry
 from tq.durable.replay.branches import PREVIOUS_STEP_KEY
 from tq.durable.replay.loops import attempt_context_of, trio_branches, user_frames, with_descendants
 from tq.model.step_record import NOT_A_TIMEOUT, Kind, StepRecord
-from tq.runtime.asyncio_tasks import WAITERS, futures_waiting_for
+from tq.runtime.asyncio_tasks import futures_waiting_for
 from tq.runtime.asyncio_timers import Timer, list_timers, track_timers
 from tq.runtime.coroutine_stacks import coroutine_frames
 from tq.runtime.trio_scopes import enclosing_timeouts
@@ -169,7 +169,7 @@ def _expire_on_asyncio(
     fired if such a timer fits the call's original duration, ``cancellation.ms``, and the timeout does not.
     """
     timers = attempt_timers(task.get_loop(), context)
-    if timers is None or not WAITERS.is_available():
+    if timers is None:
         return Expiry.UNKNOWN
     # A timeout interrupts the task if it targets the task itself or a future that is waiting for the task.
     waiting_futures, now = set(futures_waiting_for(task)), task.get_loop().time()

@@ -10,7 +10,7 @@ from typing import Final
 from tq.attempt import forks
 from tq.attempt.logger import HostLogger, pinned_logger
 from tq.runtime.startup import probe_capabilities
-from tq.runtime.trio_order import fifo_scheduling_on_demand
+from tq.runtime.trio_order import fifo_scheduling
 from tq.util.host_process import mark_as_host
 from tq.worker.context import CURRENT
 from tq.worker.logs import capture
@@ -44,6 +44,6 @@ def _apply(changes: ExitStack) -> None:
     changes.enter_context(pinned_logger(HostLogger()))
     probe_capabilities(warn_missing_capability)
     forks.install_fork_hooks(is_host_fork=lambda: CURRENT.get(None) is None)
-    for change in (mark_as_host, fifo_scheduling_on_demand, isolate_new_threads, track_programs):
+    for change in (mark_as_host, fifo_scheduling, isolate_new_threads, track_programs):
         changes.enter_context(change())
     changes.enter_context(capture.capturing(capture.Output()))

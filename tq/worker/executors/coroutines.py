@@ -33,7 +33,6 @@ import trio
 from tq.attempt.logger import get_log
 from tq.attempt.outcomes import STOPPED_OUTCOME, outcome_of_error
 from tq.durable.run import enter_function, track_trio_timeouts
-from tq.runtime.trio_order import require_fifo_scheduling
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt
 from tq.worker.context import CURRENT
 from tq.worker.executors.invoke import ainvoke
@@ -100,7 +99,6 @@ class TrioExecutor:
         A runner crashes if one of its handlers leaves a cancel scope, nursery or task open, because trio then raises an
         error. The runner has its own nursery, so that the damage stays confined to it.
         """
-        require_fifo_scheduling()  # Any task may call steps, and the order before its first one matters too.
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._run)

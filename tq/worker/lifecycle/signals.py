@@ -118,10 +118,7 @@ class ExitTimer:
 
     def _wait_and_exit(self, code: int) -> None:
         if not self._disarmed.wait(self._timeout_s):
-            try:
-                location = user_code_location(threading.main_thread().ident or 0)
-            except RuntimeError:  # The first use needs a thread, which the process may be unable to start.
-                location = {}
+            location = user_code_location(threading.main_thread().ident or 0)
             event = "handlers or resources did not stop in time, forcing exit"
             run_with_time_limit(lambda: get_log().error(event, code=code, **location))
             self.exit_now(code)

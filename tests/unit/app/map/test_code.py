@@ -127,12 +127,11 @@ def load(tmp_path):
 
 
 @pytest.mark.parametrize("case", EDITS)
-def test_edit_of_a_global_must_be_accepted_once(load, case):
+def test_edit_of_a_global_conflicts(load, case):
     first = load(*EDITS[case], "old")()
     assert load(*EDITS[case], "old")() == first
     with pytest.raises(Conflict, match="uses `"):
         load(*EDITS[case], "new")()
-    assert load(*EDITS[case], "new")(keep_results=True) == load(*EDITS[case], "new")() == first
 
 
 @pytest.mark.parametrize("case", HARMLESS)

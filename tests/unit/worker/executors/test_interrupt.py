@@ -12,8 +12,7 @@ from typing import Any
 
 import pytest
 
-from tq.attempt.interrupt import cancel_interrupt, interrupt, interrupt_count, release_leaked_locks
-from tq.runtime.thread_interrupt import INJECTION
+from tq.attempt.interrupt import cancel_interrupt, interrupt, release_leaked_locks
 from tq.util.interrupt_safe import new_lock
 from tq.verdicts import Stopped
 
@@ -60,14 +59,6 @@ def test_pending_interrupt_can_be_cancelled() -> None:
     go_on.release()
     thread.join(20)
     assert seen == ["went on"]
-
-
-def test_thread_keeps_running_if_python_cannot_interrupt_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(INJECTION, "result", False)
-    count = interrupt_count()
-    interrupt(threading.get_ident())
-    cancel_interrupt(threading.get_ident())
-    assert interrupt_count() == count
 
 
 def test_only_the_calling_threads_locks_are_released() -> None:

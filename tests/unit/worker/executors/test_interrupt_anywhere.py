@@ -9,10 +9,8 @@ import io
 import logging
 import random
 import threading
-import traceback
 from collections.abc import Callable, Iterator
 from queue import SimpleQueue
-from types import FrameType
 from typing import Any
 
 import pytest
@@ -165,14 +163,6 @@ def streams(rig: Rig, ctx: Context) -> None:
         pass
 
 
-def is_starting_thread(frame: FrameType) -> bool:
-    """A worker postpones an interrupt until a new thread runs, because that thread could receive it instead."""
-    return any(
-        caller.f_code is threading.Thread.start.__code__ and caller.f_locals["self"].ident is None
-        for caller, _line in traceback.walk_stack(frame)
-    )
-
-
 @pytest.mark.parametrize("body", [logs, reports, runs_steps, submits, streams])
 def test_later_task_is_unaffected(body: Any, rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     position = count = 0
@@ -180,9 +170,7 @@ def test_later_task_is_unaffected(body: Any, rig: Rig, monkeypatch: pytest.Monke
     def traced_invoke(*arguments: Any) -> Any:
         nonlocal count
         outcomes = []
-        count = inject_at(
-            position, rig.interrupt, lambda: outcomes.append(invoke(*arguments)), TRACED, is_starting_thread
-        )
+        count = inject_at(position, rig.interrupt, lambda: outcomes.append(invoke(*arguments)), TRACED)
         return outcomes[0]
 
     def run_victim() -> Any:

@@ -10,7 +10,6 @@ import threading
 import pytest
 
 from tests.unit.worker.rig import CoreRig
-from tq.runtime.frames import THREAD_STACKS
 from tq.worker.lifecycle import signals
 from tq.worker.lifecycle.signals import ExitTimer, ShutdownSignals
 
@@ -80,7 +79,6 @@ def test_exit_timer_ends_a_process_that_can_start_no_more_threads(monkeypatch: p
             raise RuntimeError("can't create new thread at interpreter shutdown")
         start(thread)
 
-    monkeypatch.setattr(THREAD_STACKS, "result", None)
     monkeypatch.setattr(threading.Thread, "start", start_from_main_thread)
     codes: queue.SimpleQueue[int] = queue.SimpleQueue()
     ExitTimer(0.001, codes.put).arm(1)
