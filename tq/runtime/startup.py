@@ -6,54 +6,29 @@ import sys
 from typing import Final
 
 from tq.runtime import (
-    asyncio_loop,
     asyncio_tasks,
-    asyncio_timers,
     code_hash,
     coroutine_stacks,
     discarded_result,
-    exit_hooks,
-    frames,
-    instances,
     lazy_attributes,
     lock_waits,
-    process_config,
-    standard_locks,
     task_variables,
-    thread_interrupt,
     trio_order,
     trio_scopes,
 )
 from tq.runtime.capability import Warn
 
 CAPABILITIES: Final = (
-    frames.THREAD_STACKS,
-    frames.POOL_JOBS,
-    thread_interrupt.INJECTION,
-    standard_locks.STANDARD_LOCKS,
     lock_waits.LOCK_WAITS,
     code_hash.CODE_HASHES,
     lazy_attributes.LAZY_ATTRIBUTES,
     discarded_result.CALL_SITES,
-    coroutine_stacks.COROUTINE_STACKS,
     coroutine_stacks.JOINS,
     trio_order.TASK_ORDER,
     trio_order.TIMER_ORDER,
     trio_scopes.CANCEL_SCOPES,
-    asyncio_loop.READY_CALLBACKS,
-    asyncio_loop.LOOP_HIDING,
     asyncio_tasks.ANYIO_SCOPES,
-    asyncio_tasks.WAITERS,
-    asyncio_tasks.AWAITED_FUTURES,
-    asyncio_tasks.RETRIEVAL,
-    asyncio_timers.TIMER_HEAP,
-    asyncio_timers.SLEEPS,
-    asyncio_timers.TIMEOUT_TARGETS,
     task_variables.TRIO_TASK,
-    task_variables.ASYNCIO_TASK,
-    exit_hooks.EARLY_EXIT_HOOKS,
-    process_config.PROCESS_CONFIG,
-    instances.INSTANCES,
 )
 """Every capability, after those that its probe uses."""
 

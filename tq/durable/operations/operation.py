@@ -63,6 +63,7 @@ from tq.model.step_record import KIND_OFFSET, READING_NAME, Kind, StepRecord
 from tq.serialization.class_paths import decode, encode
 from tq.serialization.codecs import DEFAULT_CODEC, Codec, JsonCodec, invalid_result_message
 from tq.serialization.coercion import call_coercing, standardize_step_result
+from tq.serialization.dropped_fields import passing_on
 from tq.serialization.typed_json import materialize
 from tq.util.event_loop import current_loop_library
 from tq.util.running_task import unrecorded_clock
@@ -786,7 +787,8 @@ class DurableOperation(Call):
                 content_type, data = "", None
             else:
                 write = partial(encode, self._result_codec)
-                content_type, data = call_coercing(write, value, hint, standardize_step_result)[1]
+                with passing_on():
+                    content_type, data = call_coercing(write, value, hint, standardize_step_result)[1]
                 if bytes_max is not None and len(data) > bytes_max:
                     raise InvalidRequest(f"it is larger than {bytes_max:,} bytes")
             is_exact = value.__class__ is hint and hint in _EXACT_TYPES and self._result_codec.__class__ is JsonCodec

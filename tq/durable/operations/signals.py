@@ -175,7 +175,9 @@ class SignalSource:
                 while must_hold_signal(self._context, self.signal_name):
                     yield Alarm().sleep(self._step_log, _HOLD_POLL_S)
                     self._step_log.check_open()
-                extras = stored_defaults.to_extras(self._step_log, self.app.codec, arrival.value, arrival.unread.data)
+                extras = stored_defaults.to_extras(
+                    self._step_log, self.app.codec, arrival.value, arrival.unread.data, is_signal=True
+                )
                 operation.append(_encode_receipt(operation.key, operation.name, self._signal, arrival.unread), **extras)
                 self._reserved_number = None  # The signal must stay hidden, because its record may not be stored yet.
                 # The wait stored no readings, because it could have discarded the signal. Replays need them.
