@@ -88,7 +88,7 @@ def _explain_task(inquiry: Inquiry, task: Task) -> _Clauses:
     if task_keys := _name_keys(parse(txn.get(Table.SPECS, task.id) or b"")):
         facts["keys"] = task_keys
     if state in (State.SCHEDULED, State.PENDING):
-        update_obstacle, edit_obstacle = update.list_obstacles(ReadContext(txn), task)
+        update_obstacle, edit_obstacle = update.list_obstacles(ReadContext(txn), task, inquiry.now_ms)
         if update_obstacle:
             facts["update_obstacle"] = update_obstacle
         if edit_obstacle:
