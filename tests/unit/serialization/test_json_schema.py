@@ -54,14 +54,16 @@ def test_record_schema_lists_fields_and_allows_recursion() -> None:
     assert schema["properties"]["parts"]["items"]["properties"]["parts"]["items"]["properties"]["parts"] == {}
 
 
-def test_model_schema_requires_only_fields_with_a_single_name() -> None:
+def test_nested_model_requires_only_fields_with_a_single_name() -> None:
     class Decision(pydantic.BaseModel):
         approved: bool
         agent_name: str = pydantic.Field(alias="agentName")
         note: str = ""
 
     properties = {"approved": {"type": "boolean"}, "agentName": TEXT, "note": TEXT}
-    assert build_schema(Decision) == {"type": "object", "properties": properties, "required": ["approved"]}
+    schema = {"type": "object", "properties": properties, "required": ["approved"]}
+    assert build_schema(list[Decision])["items"] == schema
+    assert build_schema(Decision) == schema | {"required": ["approved", "agentName"]}
 
 
 class Converting(pydantic.BaseModel):
