@@ -7,22 +7,30 @@ from __future__ import annotations
 
 import gc
 import sys
-import threading
 import warnings
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from itertools import batched, islice
 from opcode import opmap
 from types import CodeType, CoroutineType, FrameType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tq.runtime.capability import Capability
-from tq.runtime.monitoring import find_tool_id
+from tq.runtime.frames import frame_running
+from tq.runtime.monitoring import find_tool_id, listen
 
 _INSTRUCTION_BYTES: Final = 2
 _REPORT: Final = "_warn_unawaited_coroutine"
 _phases: Final = OrderedDict.fromkeys(["start", "stop"])  # The cycle collector's latest phase is last.
-_pending: Final[dict[int, tuple[CodeType, BaseException]]] = {}  # The errors to raise, by thread ID.
+_CALLS: Final = frozenset(opmap[name] for name in ("CALL", "CALL_KW", "CALL_FUNCTION_EX"))
+
+
+class _Pending(NamedTuple):
+    error: BaseException
+    exit_lines: frozenset[int | None] | None  # None if the frame need not leave a block first.
+
+
+_pending: Final[dict[FrameType, _Pending]] = {}
 
 
 def watch_unawaited(callback: Callable[[CoroutineType[Any, Any, Any]], None]) -> None:
@@ -50,14 +58,16 @@ def is_collecting() -> bool:
     return [*_phases][-1] == "start"
 
 
-def attributes_of(objects: list[object]) -> list[object]:
-    """Return what these objects refer to, without running a property or a proxy's code."""
-    return gc.get_referents(*objects)
-
-
 def is_discarding(frame: FrameType) -> bool:
     """Return whether the frame is throwing a value away, as it does with the result of an expression statement."""
     return frame.f_code.co_code[frame.f_lasti] == opmap["POP_TOP"]
+
+
+def is_dropping_result(frame: FrameType) -> bool:
+    """Return whether the frame is discarding or testing what a call has just returned."""
+    # Each instruction has an opcode and an argument, and the inline caches that follow it consist of zeros.
+    opcodes = frame.f_code.co_code[: frame.f_lasti + 1 : _INSTRUCTION_BYTES]
+    return opcodes[-1] in (opmap["POP_TOP"], opmap["TO_BOOL"]) and opcodes[:-1].rstrip(b"\0")[-1] in _CALLS
 
 
 def is_in_statement(frame: FrameType, offset: int) -> bool:
@@ -70,22 +80,50 @@ def is_in_statement(frame: FrameType, offset: int) -> bool:
 def raise_after_statement(frame: FrameType, error: BaseException) -> None:
     """Raise ``error`` in the calling thread's frame, as soon as that has discarded its value.
 
-    Nothing is raised after the last statement of a ``try`` or ``with`` block, because that would skip the block's exit.
+    After the last statement of a ``try`` or ``with`` block, that would skip the block's exit. The error is then raised
+    at the frame's first call outside the exit, or at its return.
     """
-    code, offset, tool_id = frame.f_code, frame.f_lasti, find_tool_id()
-    if tool_id is not None and _find_handler(code, offset) == _find_handler(code, offset + _INSTRUCTION_BYTES):
-        _pending[threading.get_ident()] = code, error
-        sys.monitoring.register_callback(tool_id, sys.monitoring.events.INSTRUCTION, _raise_pending)
-        sys.monitoring.set_local_events(tool_id, code, sys.monitoring.events.INSTRUCTION)
+    code, offset = frame.f_code, frame.f_lasti
+    if (tool_id := find_tool_id()) is None:
+        return
+    is_last = _find_handler(code, offset) != _find_handler(code, offset + _INSTRUCTION_BYTES)
+    _pending[frame] = _Pending(error, _list_exit_lines(code, offset) if is_last else None)
+    listen(sys.monitoring.events.PY_UNWIND, _on_unwind)
+    sys.monitoring.register_callback(tool_id, sys.monitoring.events.INSTRUCTION, _raise_pending)
+    sys.monitoring.set_local_events(tool_id, code, sys.monitoring.events.INSTRUCTION)
 
 
-def _raise_pending(code: CodeType, _offset: int) -> None:
-    thread_id = threading.get_ident()
-    if thread_id in _pending and _pending[thread_id][0] is code:
-        _, error = _pending.pop(thread_id)
-        if all(other is not code for other, _ in list(_pending.values())) and (tool_id := find_tool_id()) is not None:
-            sys.monitoring.set_local_events(tool_id, code, 0)
-        raise error
+def _raise_pending(code: CodeType, offset: int) -> None:
+    if (pending := _pending.get(frame := frame_running(code))) is None:
+        return
+    opcode = code.co_code[offset]
+    may_raise = pending.exit_lines is None or (opcode in _CALLS and frame.f_lineno not in pending.exit_lines)
+    if may_raise or opcode == opmap["RETURN_VALUE"]:
+        _withdraw(frame)
+        raise pending.error
+
+
+def _on_unwind(code: CodeType, _offset: int, _error: BaseException) -> None:
+    if _pending and (frame := frame_running(code)) in _pending:
+        _withdraw(frame)
+
+
+def _withdraw(frame: FrameType) -> None:
+    del _pending[frame]
+    if all(other.f_code is not frame.f_code for other in list(_pending)) and (tool_id := find_tool_id()) is not None:
+        sys.monitoring.set_local_events(tool_id, frame.f_code, 0)
+
+
+def _list_exit_lines(code: CodeType, offset: int) -> frozenset[int | None]:
+    """Return the lines that handle an exception at ``offset``. A normal exit runs a copy of the same lines."""
+    lines, positions, start = set(), list(code.co_positions()), _find_handler(code, offset)
+    while start is not None and (end := _find_handler(code, start)) is not None:
+        if code.co_code[start] == opmap["PUSH_EXC_INFO"]:
+            outer = _find_handler(code, end)  # It covers the code after the block, which the compiler may copy here.
+            spans = zip(range(start, end, _INSTRUCTION_BYTES), positions[start // _INSTRUCTION_BYTES :], strict=False)
+            lines |= {line for at, (line, *_rest) in spans if _find_handler(code, at) != outer}
+        start = end
+    return frozenset(lines)
 
 
 def _find_span(code: CodeType, offset: int) -> tuple[tuple[int, int], tuple[int, int]]:
@@ -98,7 +136,8 @@ def _find_handler(code: CodeType, offset: int) -> int | None:
     """Return where the code continues after an exception at ``offset``, or None if the exception leaves it."""
     entries = batched(_read_numbers(code.co_exceptiontable), 4, strict=True)
     index = offset // _INSTRUCTION_BYTES
-    return next((target for start, size, target, _depth in entries if start <= index < start + size), None)
+    targets = (target for start, size, target, _depth in entries if start <= index < start + size)
+    return next((target * _INSTRUCTION_BYTES for target in targets), None)
 
 
 def _read_numbers(table: bytes) -> Iterator[int]:

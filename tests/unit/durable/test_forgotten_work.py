@@ -3,7 +3,7 @@
 import asyncio
 import gc
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from contextvars import copy_context
 from textwrap import indent
 
@@ -28,6 +28,10 @@ async def notify():
 async def fail(*calls):
     raise KeyError
 
+class Job:
+    def __init__(self, call):
+        self.call = call
+
 async def later(call):
     await anyio.sleep(10)
     await call
@@ -45,6 +49,7 @@ def run(body, kind="durable", runtime="asyncio", *, is_cancelled=False):
     names = {"do": do, "effects": effects, "mail": app.task(name="mail")(lambda: effects.append("mail"))}
     names |= {"approval": app.promise("approval", bool), "shipped": app.signal("shipped", str), "__name__": "shop"}
     names |= {"asyncio": asyncio, "anyio": anyio, "gc": gc, "suppress": suppress, "sleep": sleep, "first": first}
+    names["AsyncExitStack"] = AsyncExitStack
     exec(f"{HELPERS}\nasync def sell():\n{indent(body, '  ')}", names)
     function = names["sell"]
     if kind == "step":
@@ -78,6 +83,8 @@ def run(body, kind="durable", runtime="asyncio", *, is_cancelled=False):
         "list(map(do, 'ab'))",
         "anyio.sleep(60)",
         "with suppress(KeyError):\n  await fail()\ncool_off()",
+        "with suppress(KeyError):\n  await fail()\nif not approval.task().aresult():\n  return",
+        "with suppress(KeyError):\n  await fail()\n_ = do('a')\n_ = None",
         "async def branch():\n  cool_off()\nasync with anyio.create_task_group() as tasks:\n  tasks.start_soon(branch)",
     ],
 )
@@ -91,6 +98,37 @@ def test_statement_without_await_stops_at_its_line(mistake):
     status, effects = run(f"ready = mail.task()\n{mistake}\neffects.append('pay')\nreturn ready")
     line = HELPERS.count("\n") + 4
     assert (f"<string>:{line}:" in status.divergence.detail, effects) == (True, [])
+
+
+PAY = "effects.append('pay')"
+EXIT = "effects.append('exit')"
+
+
+@pytest.mark.parametrize("mistake", ["approval.task()", "do('a')"])
+@pytest.mark.parametrize(
+    "block",
+    [
+        f"try:\n  MISTAKE\nexcept KeyError:\n  pass\nelse:\n  {PAY}\nfinally:\n  {EXIT}",
+        f"{EXIT}\ntry:\n  MISTAKE\nexcept KeyError:\n  pass\nreturn {PAY}",
+        f"try:\n  with suppress(KeyError):\n    MISTAKE\nfinally:\n  await anyio.sleep(0)\n  {EXIT}",
+        f"async with AsyncExitStack() as exits:\n  exits.callback(lambda: {EXIT})\n  MISTAKE",
+        f"for _ in 'ab':\n  try:\n    MISTAKE\n    break\n  finally:\n    {EXIT}",
+        f"def ask():\n  try:\n    MISTAKE\n    return 1\n  finally:\n    {EXIT}\nask()",
+        f"try:\n  await fail()\nexcept KeyError as error:\n  MISTAKE\nfinally:\n  {EXIT}",
+    ],
+)
+def test_last_statement_of_a_block_stops_its_task_after_the_exit(block, mistake):
+    status, effects = run(f"{block.replace('MISTAKE', mistake)}\n{PAY}", "step")
+    assert (status.divergence is not None, effects) == (True, ["exit"])
+
+
+def test_caught_error_does_not_list_a_large_variable():
+    loop = "for text in 'abc':\n  with suppress(ValueError):\n    int(text)"
+    measured = f"tracemalloc.start()\n{loop}\neffects.append(tracemalloc.get_traced_memory()[1])\ntracemalloc.stop()"
+    _status, [peak] = run(
+        f"import collections, tracemalloc\nc = collections.Counter(range(10**5))\n{measured}", "plain"
+    )
+    assert peak < 10**5
 
 
 @pytest.mark.parametrize("kind", ["plain", "step"])
@@ -132,6 +170,10 @@ def test_paused_task_still_cleans_up():
         "with anyio.move_on_after(1):\n  await later(mail.task().aresult())",
         "async with anyio.create_task_group() as g:\n  g.start_soon(later, notify())\n  g.cancel_scope.cancel()",
         "calls = asyncio.Queue()\ncalls.put_nowait(do('a'))\nwith suppress(KeyError):\n  await fail()",
+        "jobs = [Job(do('a')), Job(notify())]\nwith suppress(KeyError):\n  await fail()",
+        "async def plan():\n  jobs = [Job(mail.task())]\n  await fail()\nwith suppress(KeyError):\n  await plan()",
+        "with suppress(KeyError):\n  await fail((lambda call: lambda: call)(notify()))",
+        "calls = [None, *[notify() for _ in range(20)], None]\nwith suppress(KeyError):\n  await fail()\ndel calls",
         "call = anyio.sleep(0)\nawait sleep(10)\nawait call",
         "cycle = [cool_off()]\ncycle.append(cycle)\ndel cycle\ngc.collect(0)",
     ],
@@ -208,7 +250,7 @@ def test_call_in_another_thread_pauses(call):
 @pytest.mark.parametrize("call", [now, new_code])
 def test_call_in_a_thread_of_a_coroutine_pauses(call):
     async def job() -> None:
-        await anyio.to_thread.run_sync(call)
+        await asyncio.to_thread(call)
 
     assert "in a thread that the task has started" in run_job(job).divergence.detail
 

@@ -3,10 +3,11 @@
 Python frees such an object as soon as nothing can use it, however the code is spelled. Each call of a task function and
 each try of a step has a ``Ledger`` of those drops, which is checked before every operation and at the call's end.
 
-- A coroutine counts, unless an exception has passed through a frame that held it. That covers failures, suspensions and
-  cancelled branches.
-- A workflow counts, unless an exception has ended a frame that held it, or it was an alternative: another workflow that
-  existed during its life is used after its creation. Until the last such workflow is freed, the drop is only a suspect.
+- A coroutine counts, unless an exception may have kept it from running. That covers failures, suspensions and cancelled
+  branches.
+- A workflow counts, unless an exception has ended a function that may have held it, or it was an alternative: another
+  workflow that existed during its life is used after its creation. Until the last such workflow is freed, the drop is
+  only a suspect.
 - A statement that only creates the object offers no choice, so the task stops at that line.
 - What the cycle collector frees does not count, because it runs at arbitrary times and in other tasks.
 """
@@ -19,7 +20,7 @@ from collections import deque
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache
-from inspect import CORO_CREATED, getcoroutinestate
+from inspect import CO_COROUTINE, CORO_CREATED, getcoroutinestate
 from itertools import islice
 from types import CodeType, CoroutineType, FrameType
 from typing import Any, Final, NamedTuple, Self
@@ -41,14 +42,15 @@ from tq.runtime.frames import (
     variables_of,
 )
 from tq.runtime.monitoring import listen
-from tq.util.event_loop import current_loop_library, current_loop_task
+from tq.util.event_loop import current_loop_task
 from tq.util.running_task import CURRENT_STEP, is_in_durable_function
 from tq.verdicts import Fatal, Stopped
-lazy from tq.durable.replay.call_sites import CallSite, current_site, is_application_module
+lazy from tq.durable.replay.call_sites import CallSite, current_site
 
 CALLERS_MAX: Final = 8  # Through this many functions, a workflow can be returned to the statement that discards it.
 NESTING_MAX: Final = 4  # How deep in collections and coroutines an exception can leave work behind.
 SMALL_ITEMS_MAX: Final = 16  # A larger collection is searched only if its first or last item is work.
+_LOOP_ENDS: Final = (StopIteration, StopAsyncIteration)
 _HOLDERS: Final = frozenset(map(id, (list, tuple, dict, set, deque, CoroutineType)))  # A class may be unhashable.
 
 type _Coroutine = CoroutineType[Any, Any, Any]
@@ -90,6 +92,7 @@ class Ledger:
     drop: _Drop | None = None  # The first work that is certain to be forgotten.
     count = 0  # The number of workflows so far, which serves as the clock.
     last_use = 0
+    error_count = 0  # How often an exception has reached the function's own code.
     has_submitted = False
 
     def __init__(self, context: DurableContext, function: object) -> None:
@@ -97,7 +100,8 @@ class Ledger:
         self.unused: dict[int, Prepared] = {}
         self.candidates: dict[weakref.ref[Any], int] = {}  # The numbers of the existing, unsubmitted workflows.
         self.suspects: list[tuple[int, _Drop]] = []  # Each has the value of `count` at its drop.
-        self.raising: dict[int, int] = {}  # The offset at which an exception is in flight, by the ID of its code.
+        self.raising: set[int] = set()  # The IDs of the code in which an exception is looking for its handler.
+        self.codes: dict[int, tuple[CodeType, bool]] = {}
         self.origins: dict[_Calls, _Origin] = {}
         self.coroutines: dict[weakref.ref[_Coroutine], None] = {}
 
@@ -112,6 +116,15 @@ class Ledger:
         with suppress(ValueError):  # The garbage collector closes an abandoned coroutine in another context.
             _LEDGER.reset(self._token)
         del self._token
+
+    def is_own(self, code: CodeType) -> bool:
+        """Return whether running code is in the function's top-level package."""
+        if id(code) not in self.codes:  # The entry keeps the code alive, so that no other code can get its ID.
+            self.codes[id(code)] = code, self.is_own_module(module_of(frame_running(code)))
+        return self.codes[id(code)][1]
+
+    def is_own_module(self, module: str) -> bool:
+        return module.partition(".")[0] == str(getattr(self.function, "__module__", "")).partition(".")[0]
 
     def check(self, *, is_end: bool = False) -> None:
         """Stop the task if it has forgotten work."""
@@ -148,10 +161,15 @@ class Ledger:
         while any(count >= number for count, _drop in self.suspects[-1:]):
             del self.suspects[-1:]  # Unlike `pop`, this works if another thread has taken the last one.
 
+    def follows_errors(self, coroutine: _Coroutine) -> bool:
+        """Return whether it is certain that the function's own code has seen no exception during a coroutine's life."""
+        label = coroutine.__name__
+        return self.error_count == (label.error_count if isinstance(label, _Label) else 0)
+
     def _find_unstarted(self) -> _Drop | None:
         """Return a step or wait whose coroutine still exists, but can no longer run."""
         existing = [each for reference in list(self.coroutines) if (each := reference()) is not None]
-        if not (unstarted := [each for each in existing if _is_unstarted(each)]):
+        if not (unstarted := [each for each in existing if _is_unstarted(each) and self.follows_errors(each)]):
             return None
         branches = self._list_branches()
         # An unfinished branch may hold any coroutine, and may be about to receive its cancellation.
@@ -197,7 +215,7 @@ def _counts(context: DurableContext, ledger: Ledger | None, frame: FrameType, *,
         return False
     if ledger is None:  # The code is middleware or a low-level handler, whose end tq does not check.
         return is_bare
-    if not ledger.is_open or location_of(frame) in ledger.raising.items():
+    if not ledger.is_open or (not is_bare and id(frame.f_code) in ledger.raising):
         return False
     # A history that 0.15.0 or earlier began may already depend on any other drop.
     return is_bare or (log := context.step_log) is None or log.history.has_shields or not log.is_rerun
@@ -331,8 +349,9 @@ def _find_prepared(value: object) -> Prepared | None:
 class _Label(str):
     """The name of a step's or wait's coroutine."""
 
-    __slots__ = ("is_step", "origin")
+    __slots__ = ("error_count", "is_step", "origin")
 
+    error_count: int
     is_step: bool
     origin: _Origin
 
@@ -350,7 +369,8 @@ def require_await(coroutine: Any, name: str, caller: FrameType, *, is_step: bool
     site = CallSite(module_of(caller), caller.f_code.co_filename, caller.f_lineno)
     label.is_step, label.origin = is_step, _Origin(site, (location_of(caller),))
     coroutine.__name__, coroutine.__qualname__ = label, name
-    if (ledger := _find_ledger()) is not None and ledger.is_open and ledger.step is None:
+    label.error_count = 0 if (ledger := _find_ledger()) is None else ledger.error_count
+    if ledger is not None and ledger.is_open and ledger.step is None:
         ledger.coroutines[weakref.ref(coroutine, ledger.coroutines.pop)] = None
 
 
@@ -376,11 +396,13 @@ def _on_unawaited(coroutine: _Coroutine) -> None:
         return
     ledger, frame = _find_ledger(), caller_frame(2)
     # Whatever a durable function awaits can contain steps. Elsewhere, a library's own leak is not the task's mistake.
-    packages = ("tq", str(getattr(ledger and ledger.function, "__module__", "")).partition(".")[0])
-    if module_of(own_frame).partition(".")[0] not in packages and not is_in_durable_function():
+    module = module_of(own_frame)
+    if not (module.partition(".")[0] == "tq" or (ledger and ledger.is_own_module(module)) or is_in_durable_function()):
         return
     is_bare = isinstance(label, _Label) and label.origin.is_discarded_by(frame)
-    if _counts(context, ledger, frame, is_bare=is_bare):
+    is_certain = is_bare or ledger is None or ledger.follows_errors(coroutine)
+    is_certain |= not isinstance(label, _Label) and dropped_objects.is_dropping_result(frame)
+    if is_certain and _counts(context, ledger, frame, is_bare=is_bare):
         drop = _describe_coroutine(coroutine)
         if dropped_objects.is_discarding(frame):
             _stop_at_line(context, ledger, frame, drop)
@@ -390,43 +412,40 @@ def _on_unawaited(coroutine: _Coroutine) -> None:
 
 
 # ---- Exceptions --------------------------------------------------------------------------------------
-# A traceback keeps its frames' variables until any later time, so their work is excused while the exception passes.
+# A traceback keeps its frames' variables until any later time, so their work is excused while the exception passes. The
+# function's own code can hold work in any object, so all existing work is excused there. Libraries catch exceptions all
+# the time, so only the work in their variables is.
 
 
 def _on_raise(code: CodeType, _offset: int, error: BaseException) -> None:
-    if (ledger := _LEDGER.get()) is None or type(error) in (StopIteration, StopAsyncIteration):
+    if (ledger := _LEDGER.get()) is None or type(error) in _LOOP_ENDS:
         return
-    is_on_loop = current_loop_library() is not None
-    if not (is_on_loop or ledger.unused):
-        return
-    frame = frame_running(code)
-    ledger.raising.update([location_of(frame)])  # The operands of the unfinished expression are freed next.
-    if is_on_loop:
-        for value in _list_held(frame):
+    ledger.raising.add(id(code))  # The operands of the unfinished expression are freed next.
+    if ledger.is_own(code):
+        ledger.error_count += 1
+    elif code.co_flags & CO_COROUTINE:
+        for value in list(variables_of(frame_running(code)).values()):
             if id(type(value)) in _HOLDERS:
                 _leave_behind(value, workflows=False)
 
 
 def _on_handled(code: CodeType, _offset: int, _error: BaseException) -> None:
     if (ledger := _LEDGER.get()) is not None:
-        ledger.raising.pop(id(code), None)
+        ledger.raising.discard(id(code))
 
 
 def _on_unwind(code: CodeType, _offset: int, _error: BaseException) -> None:
     if (ledger := _LEDGER.get()) is None:
         return
-    ledger.raising.pop(id(code), None)
-    if ledger.unused:
-        for value in _list_held(frame_running(code)):
+    ledger.raising.discard(id(code))
+    if not ledger.unused:
+        return
+    if ledger.is_own(code):
+        for prepared in list(ledger.unused.values()):
+            prepared.excuse()
+    else:
+        for value in list(variables_of(frame_running(code)).values()):
             _leave_behind(value)
-
-
-def _list_held(frame: FrameType) -> list[object]:
-    """Return a frame's variables. In the application's code, add their attributes, such as the items of a queue."""
-    values = list(variables_of(frame).values())
-    if is_application_module(module_of(frame)):
-        values += dropped_objects.attributes_of([each for each in values if id(type(each)) not in _HOLDERS])
-    return values
 
 
 def _leave_behind(value: Any, depth: int = NESTING_MAX, *, coroutines: bool = True, workflows: bool = True) -> bool:
