@@ -23,9 +23,13 @@ def validate(model: Model, task: Task, spec: Spec) -> Any:
     is_new_call = not {CRON_HEADER, STEP_HEADER, RUN_AGAIN_HEADER} & dict(spec.headers).keys()
     if task.state not in (State.SCHEDULED, State.PENDING) or not is_failing or has_work or is_timed or not is_new_call:
         return None
+    start = _find_start(model, spec)
+    is_different = _list_keys(spec) != _list_keys(task.spec) or spec.idempotency_key
     if spec.payload == task.spec.payload:
         model.corrections.pop(task.id, None)
-    elif _list_keys(spec) != _list_keys(task.spec) or spec.idempotency_key or spec.depends_on or task.spec.inputs:
+    elif _postpones(model, task, start) and (task.updated_start or 0) > task.started:
+        return None
+    elif is_different or spec.depends_on or task.spec.inputs or (task.deadline is not None and task.deadline <= start):
         return [SubmitOutcome.CONFLICT, task.state, task.id, Conflict("")]
     else:
         model.corrections[task.id] = spec
@@ -38,15 +42,22 @@ def apply(model: Model) -> None:
         task.unfilled = task.submitted
         task.raw = encode_with(parse(task.raw)._replace(**call), options_of(task.raw))
         task.spec, task.options = task.spec._replace(**call), task.options._replace(**call)
-        start = model.time + spec.delay_ms if spec.not_before_ms is None else spec.not_before_ms
-        if start > model.time:
+        if (start := _find_start(model, spec)) > model.time:
             task.updated_start = start
-            if task.state is State.PENDING or task.successor_wait is not None or start > task.due:
-                model.waits.end_successor_wait(task)
-                if order_key_of(task.spec) is None:
-                    task.order_position = None
-                model.to_scheduled(task, start)
+        if _postpones(model, task, start):
+            model.waits.end_successor_wait(task)
+            if order_key_of(task.spec) is None:
+                task.order_position = None
+            model.to_scheduled(task, start)
     model.corrections.clear()
+
+
+def _find_start(model: Model, spec: Spec) -> int:
+    return model.time + spec.delay_ms if spec.not_before_ms is None else spec.not_before_ms
+
+
+def _postpones(model: Model, task: Task, start: int) -> bool:
+    return start > model.time and (task.state is State.PENDING or task.successor_wait is not None or start > task.due)
 
 
 def _list_keys(spec: Spec) -> list[Any]:

@@ -117,6 +117,23 @@ def test_new_arguments_do_not_run_before_their_own_delay(broker):
     assert first.result(timeout=20) == "a@b"
 
 
+@pytest.mark.parametrize(("delay", "start"), [(60, 100), (150, 160)])
+def test_stream_of_delayed_submissions_does_not_starve_the_retry(broker, delay, start):
+    first = subscribe.submit("bad")
+    for second in range(10, start, 10):
+        broker.advance(10)
+        subscribe.options(delay=delay).submit(f"{second}@b")
+    assert int(first.result(timeout=15).partition("@")[0]) + delay <= start
+
+
+def test_new_arguments_that_would_miss_the_deadline_are_a_conflict(broker):
+    subscribe.options(deadline=500).submit("bad")
+    broker.advance(10)
+    with pytest.raises(Conflict, match="`deadline`"):
+        subscribe.options(delay=600).submit("a@b")
+    assert subscribe.options(delay=400).submit("a@b").result(timeout=410) == "a@b"
+
+
 def test_repeat_of_the_first_submission_does_not_undo_the_correction(broker):
     keyed = subscribe.options(idempotency_key="request")
     first = keyed.submit("bad")

@@ -7,6 +7,9 @@ A task whose arguments describe unfinished work keeps them. That work is a step,
 continue-as-new, or the subject of a compensation or hook. A scheduled run, a compensation or a rerun has no newer
 arguments, so it corrects nothing.
 
+A correction with a start time makes its holder a delayed task, which later submissions cannot postpone before it has
+run. Otherwise, a steady stream of delayed submissions would keep the task from ever running again.
+
 Rejected alternative: ending the holder and creating a new task. A failed attempt may have had its effect, and a new ID
 would defeat the idempotency key that the task has derived from ``current().id``.
 """
@@ -80,7 +83,10 @@ def validate(ctx: ApplyContext, corrections: Corrections, spec: Spec, duplicate:
     if (old.payload, old.content_type) == (spec.payload, spec.content_type):
         corrections.pop(task.id, None)
         return duplicate
-    if (obstacle := _find_obstacle(ctx, task, old, spec)) is not None:
+    start_ms = ctx.time_ms + spec.delay_ms if spec.not_before_ms is None else spec.not_before_ms
+    if _postpones(ctx, task, start_ms) and start_times.read_update(ctx.txn, task) > task.started_ms:
+        return duplicate
+    if (obstacle := _find_obstacle(ctx, task, old, spec, start_ms)) is not None:
         error = stored_text.CORRECTION_REJECTED(obstacle, holder=task.id.hex()).to_error(Conflict, field="unique")
         return [int(SubmitOutcome.CONFLICT), int(task.state), task.id, to_wire(error)]
     new = encode_with(_with_call(old, spec), options_of(raw))
@@ -88,7 +94,6 @@ def validate(ctx: ApplyContext, corrections: Corrections, spec: Spec, duplicate:
         parse(new)  # The headers of both tasks together can exceed a limit.
     except (InvalidRequest, PayloadTooLarge) as invalid:
         return [int(SubmitOutcome.INVALID), None, None, to_wire(invalid)]
-    start_ms = ctx.time_ms + spec.delay_ms if spec.not_before_ms is None else spec.not_before_ms
     corrections[task.id] = Correction(old, new, start_ms)
     return duplicate
 
@@ -101,9 +106,13 @@ def apply(ctx: ApplyContext, corrections: Corrections) -> None:
         save(ctx, task)
         if start_ms > ctx.time_ms:  # The new arguments must not run before their own `delay` or `not_before`.
             start_times.save_update(ctx.txn, task, start_ms)
-            if start_ms > task.due_ms or task.is_awaiting_predecessor:
-                to_rescheduled(ctx, task, start_ms, task.priority)
-                emit(ctx, EventKind.SCHEDULED, task, start_ms)
+        if _postpones(ctx, task, start_ms):
+            to_rescheduled(ctx, task, start_ms, task.priority)
+            emit(ctx, EventKind.SCHEDULED, task, start_ms)
+
+
+def _postpones(ctx: ApplyContext, task: Task, start_ms: int) -> bool:
+    return start_ms > ctx.time_ms and (start_ms > task.due_ms or task.is_awaiting_predecessor)
 
 
 def _may_correct(ctx: ApplyContext, spec: Spec, task: Task) -> bool:
@@ -117,7 +126,7 @@ def _may_correct(ctx: ApplyContext, spec: Spec, task: Task) -> bool:
     )
 
 
-def _find_obstacle(ctx: ApplyContext, task: Task, old: Spec, spec: Spec) -> stored_text.Message | None:
+def _find_obstacle(ctx: ApplyContext, task: Task, old: Spec, spec: Spec, start_ms: int) -> stored_text.Message | None:
     """Return why the holder cannot run the submission's arguments as the submitter has asked, or None."""
     old_keys = _list_keys(old)
     differing = [name for name, key in _list_keys(spec).items() if key != old_keys[name]]
@@ -129,6 +138,8 @@ def _find_obstacle(ctx: ApplyContext, task: Task, old: Spec, spec: Spec) -> stor
         return stored_text.CORRECTION_DEPENDS()
     if compensated_children.has_compensation(ctx.txn, task, ctx.undo_cache):
         return stored_text.CORRECTION_HAS_UNDO()
+    if 0 < task.deadline_ms <= start_ms:
+        return stored_text.CORRECTION_TOO_LATE()
     return None
 
 
