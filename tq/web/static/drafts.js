@@ -9,7 +9,8 @@ const actionOf = (node) => node.getAttribute?.("action");
 const isTextField = (element) => element.matches("input:not([type=checkbox]),textarea,select");
 const textFields = (form) => [...form.elements].filter((field) => isTextField(field) && !["hidden", "password"].includes(field.type));
 const isChanged = (field) => field.matches("select") ? field.selectedIndex !== Math.max(0, [...field.options].findIndex((option) => option.defaultSelected)) : field.value !== field.defaultValue;
-const nameOfForm = (form) => [actionOf(form), ...[...form.querySelectorAll("[type=hidden]:is([name=name], [name=action])")].map(({value}) => value)].join(" ");
+// A hidden field without autocomplete holds a token, which differs on every page.
+const nameOfForm = (form) => [actionOf(form), ...[...form.querySelectorAll("[type=hidden]:is([name=name], [name=key], [name=action]):not([autocomplete=off])")].map(({value}) => value)].join(" ");
 
 /** Applies `change` to the stored state: the page's `path`, its `drafts` by form, and the form that was `sent` or is `waiting` on a detour. */
 function updateDrafts(change) {
@@ -42,6 +43,7 @@ function restoreDrafts(state) {
       else if (name === sent) failure.appendChild(document.createElement("pre")).textContent = value;
       if (form?.closest("details")) form.closest("details").open = true;
     }
+    if (!form && name === sent) delete state.drafts[name];  // The error shows its text.
   }
 }
 

@@ -201,6 +201,7 @@ async function refresh() {
       if (response.ok || [401, 403].includes(response.status)) location.reload();
       return;
     }
+    if (IS_DETOUR && response.ok && !("detour" in page.body.dataset)) return location.reload();  // Drafts need a new page.
     if (response.status < 500 && Date.now() - startedAt < SLOW_MS) pauseMs = EVERY_MS;
     if (!response.ok && hasSelectedTasks(document)) return;  // An error page would discard the selection.
     localize(page);

@@ -23,23 +23,24 @@ from tq.web.ui.site import FORM_TOKEN_FIELD, PageRequest
 from tq.web.ui.truncate import LINE_END, to_editable_text
 
 RESUBMITTED: Final = "Submitted a new task, which is shown below."
+_OTHER_EDIT: Final = "someone else has edited its arguments. Compare them with yours"
 
 
 async def edit_payload(page: PageRequest) -> Response:
     """Replace a queued task's payload, unless it has changed since the form was rendered."""
     form, client = await read_form(page.request), page.context.client
     task: TaskInfo = await client.get(page.request.path_params["id"])
-    back = f"/tasks/{task.id}"
+    back, is_outdated = f"/tasks/{task.id}", form.get("shown") != [hash_payload(task)]
     try:
         payload = _read_edited_payload(task, form, is_copy=False)
     except (ValueError, RecursionError) as error:
-        return page.site.redirect_with_error(back, f"The task was not changed, because {_describe(task, error)}.")
+        # The next page's form is current, so this is the last chance to mention the other edit.
+        cause = f"{_describe(task, error)}. Also, {_OTHER_EDIT}" if is_outdated else _describe(task, error)
+        return page.site.redirect_with_error(back, f"The task was not changed, because {cause}.")
     if payload == task.payload:
         return page.site.redirect_with_flash(back, "The task already has these arguments.")
-    if form.get("shown") != [hash_payload(task)]:
-        return page.site.redirect_with_error(
-            back, "The task was not changed, because someone else has edited its arguments. Compare them with yours."
-        )
+    if is_outdated:
+        return page.site.redirect_with_error(back, f"The task was not changed, because {_OTHER_EDIT}.")
     if "confirmed" not in form and (question := _ask_about_names(task, payload)):
         return page.ask(f"{question} Its arguments cannot be changed once it has started. Save them?", form, back)
     try:

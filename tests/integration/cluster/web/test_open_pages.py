@@ -1,6 +1,7 @@
 """Pages that stay open in a browser while the cluster, or another operator, changes what they show."""
 
 import re
+from uuid import uuid4
 
 import pytest
 from playwright.sync_api import expect
@@ -114,6 +115,41 @@ def test_typed_text_survives_a_question_a_reload_and_the_start_of_the_task(page,
     expect(page.locator(".edit textarea")).to_have_value("22")
 
 
+def test_draft_for_one_key_is_not_restored_for_the_whole_limit(page, client, queue):
+    client.set_limit(queue, concurrency=5)
+    page.goto(f"/limits/{queue}?key=acme")
+    page.get_by_label("New value").fill("1")
+    page.reload()
+    expect(page.get_by_label("New value")).to_have_value("1")
+    page.goto(f"/limits/{queue}")
+    expect(page.get_by_label("New value")).to_have_value("")
+
+
+def test_page_that_recovers_from_an_error_restores_its_draft_only_until_it_is_saved(page, client, queue):
+    page.goto(f"/queues/{queue}")
+    page.fill("[name=concurrency]", "7")
+    error = page.request.get(f"/tasks/{uuid4()}").text()
+    page.route("**/queues/*", lambda route: route.fulfill(status=503, body=error, content_type="text/html"), times=1)
+    page.reload()
+    expect(page.locator("[name=concurrency]")).to_have_value("7", timeout=WAIT_MS)
+    page.fill("[name=concurrency]", "9")
+    page.get_by_role("button", name="Save").click()
+    expect(page.locator(".said:not(.bad)")).to_be_visible(timeout=WAIT_MS)
+    page.wait_for_load_state()
+    expect(page.locator("[name=concurrency]")).to_have_value("9")
+
+
+def test_reason_of_a_refused_pause_does_not_return(page, client, queue):
+    page.goto(f"/queues/{queue}")
+    page.fill("[name=reason]", "mine")
+    client.pause(queue, "maintenance")
+    page.locator("[name=reason]").evaluate("field => field.form.requestSubmit()")
+    expect(page.locator(".said.bad pre")).to_have_text("mine", timeout=WAIT_MS)
+    with page.expect_navigation():
+        page.get_by_role("button", name="Resume").click()
+    expect(page.locator("[name=reason]")).to_have_value("")
+
+
 def test_rejected_form_keeps_its_input(page, client, queue):
     client.submit("job", queue=queue)
     page.goto(f"/queues/{queue}")
@@ -155,16 +191,17 @@ def test_editor_stays_open_when_the_task_finishes(page, client, queue):
     expect(page.locator("#again")).to_have_value('{"n": 2}')
 
 
-def test_arguments_are_not_saved_over_another_operators_edit(page, client, queue):
+@pytest.mark.parametrize("text", ["2", "2,"], ids=["valid", "invalid"])
+def test_arguments_are_not_saved_over_another_operators_edit(page, client, queue, text):
     id = client.submit("job", b"1", queue=queue, content_type="application/json").id
     page.goto(f"/tasks/{id}")
     page.locator(".edit summary").click()
-    page.fill(".edit textarea", "2")
+    page.fill(".edit textarea", text)
     client.update(id, payload=b"33")
     expect(page.locator("[data-part=data] pre")).to_have_text("33", timeout=WAIT_MS)
     page.get_by_role("button", name="Save arguments").click()
-    expect(page.locator(".said.bad")).to_be_visible(timeout=WAIT_MS)
-    expect(page.locator(".edit textarea")).to_have_value("2")
+    expect(page.locator(".said.bad")).to_contain_text("someone else", timeout=WAIT_MS)
+    expect(page.locator(".edit textarea")).to_have_value(text)
     assert client.get(id).payload == b"33"
 
 
