@@ -31,6 +31,7 @@ def listen(event: int, listener: Callable[[CodeType, int, Any], None]) -> bool:
     """Call ``listener`` at an exception event in any thread from now on. Return False if there is no tool ID.
 
     The listeners are called in the order in which they were added. A listener can replace the exception by raising.
+    At the recursion limit, the call itself raises. Do not use ``EXCEPTION_HANDLED``, which Python then repeats forever.
     """
     if listener in _listeners.get(event, ()):
         return True

@@ -285,3 +285,11 @@ def test_reading_that_an_old_worker_has_added_to_a_new_history_is_replayed(monke
         times = task.completes(job)
     task.now += 1_000
     assert task.completes(job) == times
+
+
+@pytest.mark.parametrize("guard", ["try: deep()\n  except KeyError: pass", "try: deep()\n  finally: pass"])
+@pytest.mark.parametrize("kind", ["durable", "step", "plain"])
+def test_task_survives_the_recursion_limit(guard, kind):
+    body = f"def deep():\n  {guard}\ntry: deep()\nexcept RecursionError: await do('caught')"
+    status, effects = run(body, kind)
+    assert (status.state, effects) == ("completed", ["caught"])

@@ -100,7 +100,7 @@ class Ledger:
         self.unused: dict[int, Prepared] = {}
         self.candidates: dict[weakref.ref[Any], int] = {}  # The numbers of the existing, unsubmitted workflows.
         self.suspects: list[tuple[int, _Drop]] = []  # Each has the value of `count` at its drop.
-        self.raising: set[int] = set()  # The IDs of the code in which an exception is looking for its handler.
+        self.raising: dict[int, int] = {}  # By the ID of the code, the offset of the last instruction that raised.
         self.codes: dict[int, tuple[CodeType, bool]] = {}
         self.origins: dict[_Calls, _Origin] = {}
         self.coroutines: dict[weakref.ref[_Coroutine], None] = {}
@@ -215,7 +215,7 @@ def _counts(context: DurableContext, ledger: Ledger | None, frame: FrameType, *,
         return False
     if ledger is None:  # The code is middleware or a low-level handler, whose end tq does not check.
         return is_bare
-    if not ledger.is_open or (not is_bare and id(frame.f_code) in ledger.raising):
+    if not ledger.is_open or (not is_bare and ledger.raising.get(id(frame.f_code)) == frame.f_lasti):
         return False
     # A history that 0.15.0 or earlier began may already depend on any other drop.
     return is_bare or (log := context.step_log) is None or log.history.has_shields or not log.is_rerun
@@ -250,7 +250,6 @@ def _install() -> None:
     if dropped_objects.UNAWAITED.is_available():
         listen(sys.monitoring.events.RAISE, _on_raise)
         listen(sys.monitoring.events.RERAISE, _on_raise)
-        listen(sys.monitoring.events.EXCEPTION_HANDLED, _on_handled)
         listen(sys.monitoring.events.PY_UNWIND, _on_unwind)
         dropped_objects.watch_collections()
         dropped_objects.watch_unawaited(_on_unawaited)
@@ -420,24 +419,20 @@ def _on_unawaited(coroutine: _Coroutine) -> None:
 def _on_raise(code: CodeType, _offset: int, error: BaseException) -> None:
     if (ledger := _LEDGER.get()) is None or type(error) in _LOOP_ENDS:
         return
-    ledger.raising.add(id(code))  # The operands of the unfinished expression are freed next.
+    frame = frame_running(code)
+    ledger.raising[id(code)] = frame.f_lasti  # The operands of the unfinished expression are freed next.
     if ledger.is_own(code):
         ledger.error_count += 1
     elif code.co_flags & CO_COROUTINE:
-        for value in list(variables_of(frame_running(code)).values()):
+        for value in list(variables_of(frame).values()):
             if id(type(value)) in _HOLDERS:
                 _leave_behind(value, workflows=False)
-
-
-def _on_handled(code: CodeType, _offset: int, _error: BaseException) -> None:
-    if (ledger := _LEDGER.get()) is not None:
-        ledger.raising.discard(id(code))
 
 
 def _on_unwind(code: CodeType, _offset: int, _error: BaseException) -> None:
     if (ledger := _LEDGER.get()) is None:
         return
-    ledger.raising.discard(id(code))
+    ledger.raising.pop(id(code), None)
     if not ledger.unused:
         return
     if ledger.is_own(code):
