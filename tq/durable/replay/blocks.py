@@ -27,6 +27,7 @@ import re
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable
+from contextvars import ContextVar
 from functools import cached_property
 from types import TracebackType
 from typing import Final, NamedTuple, Protocol
@@ -47,6 +48,9 @@ from tq.verdicts import Stopped, parts_of
 _CODE_ATTRIBUTES: Final = ("status", "status_code", "code", "errno")
 _VARYING_TEXT: Final = re.compile(r"[\w-]*\d[\w-]*")  # Addresses, times and IDs differ between replays.
 REHEARSALS_MAX: Final = 32  # In a row. Code that is not deterministic could ask for new ones forever.
+
+_STRUCK: Final[ContextVar[tuple[Probe | None, object] | None]] = ContextVar("tq_struck", default=None)
+"""The probe that has struck this branch, and the branch's task or thread. A pool's next job has another context."""
 
 
 class Action(enum.Enum):
@@ -88,6 +92,7 @@ class Probe:
     situation: Situation | None = None  # None if the task is unwinding (`unwinding.py`).
     is_second: bool = False
     may_miss: bool = False  # Whether one target may keep the function from reaching another, which then does not count.
+    distant_call: tuple[bytes, bytes] | None = None  # The keys of a call far from the target, and of its predecessor.
 
     @property
     def has_raised_target(self) -> bool:
@@ -180,7 +185,6 @@ class Blocks:
         self._passed: defaultdict[Failure, Counter[str]] = defaultdict(Counter)  # The names of the calls.
         self._situations: dict[Failure, Situation] = {}  # Those in which a trial has begun to pass over calls.
         self._passed_keys: set[bytes] = set()
-        self._struck_branches: set[object] = set()
         self._genuine: dict[int, BaseException] = {}  # The errors that have preceded the first invented result.
         self._passed_count = 0
         self._first_pass_ms = 0
@@ -249,7 +253,7 @@ class Blocks:
         struck = self.probe.targets.intersection(failures)
         if not struck and CANCELLATION not in failures:
             is_reached = self._log.is_async and self._log.is_main_branch() and self.has_struck
-            if handled is None and (is_reached or (branch.task or threading.get_ident()) in self._struck_branches):
+            if handled is None and (is_reached or _STRUCK.get() == (self.probe, branch.task or threading.get_ident())):
                 self.findings.swallowed |= self.probe.targets
             return Action.RUN
         self._passed_keys.add(call.key)
@@ -333,7 +337,7 @@ class Blocks:
     def _strike(self, failure: Failure) -> BaseException:
         stopped = ProbeError("a rehearsal") if self.probe is not None and self.probe.is_second else Stopped()
         self.has_struck = True
-        self._struck_branches.add(current_loop_task() or threading.get_ident())
+        _STRUCK.set((self.probe, current_loop_task() or threading.get_ident()))
         self._identified[id(stopped)] = stopped, failure
         return stopped
 
@@ -352,6 +356,9 @@ class Blocks:
         if probe.is_second:
             findings.varies |= dict.fromkeys(probe.targets, not self._passed_keys <= findings.cleanup_keys)
             return
+        if probe.distant_call is not None and probe.distant_call[1] not in self._passed_keys:
+            # The call follows ordinary work, so it only equals a cleanup call.
+            self._passed_keys.discard(probe.distant_call[0])
         findings.cleanup_keys |= self._passed_keys
         reached = {failure for _error, failure in self._identified.values()}
         targets = probe.targets & reached if probe.may_miss else probe.targets

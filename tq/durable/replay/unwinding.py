@@ -68,7 +68,7 @@ class Unwinding:
         self.earlier_tasks: frozenset[Any] = frozenset()  # The loop tasks that existed at the cancellation.
         self._log = step_log
         self._stopped: set[object] = set()  # The branches that have made no cleanup call since their cancellation.
-        self._interrupted: list[Failure] = []  # The calls that have waited for the cancellation.
+        self._interrupted: dict[object, Failure] = {}  # Each branch's first call that has waited for the cancellation.
         self._first_cleanups: dict[object, str] = {}  # The name of the first such call of each branch.
         self._undecided_name = ""  # The first call that was stopped although it may be cleanup.
 
@@ -93,14 +93,18 @@ class Unwinding:
         call.awaits_ending = True
         self._stopped.add(branch)
         if not self.is_cancelled:
-            self._interrupted.append(Failure(call.key, (call.name, "")))
+            self._interrupted.setdefault(branch, Failure(call.key, (call.name, "")))
 
     def stop_again(self, call: Call) -> None:
         """Stop an asyncio task that has swallowed its cancellation, because nothing will cancel it again."""
         blocks, is_asyncio = self._log.blocks, self._log.is_async and current_loop_library() == "asyncio"
         if not call.awaits_ending or (is_asyncio and not current_loop_task().cancelling()):
             return
-        if call.has_effect and blocks is not None and not blocks.findings.swallowed.isdisjoint(self._interrupted[:1]):
+        if (
+            call.has_effect
+            and blocks is not None
+            and not blocks.findings.swallowed.isdisjoint(self._find_interrupted())
+        ):
             self._undecided_name = self._undecided_name or call.name
         if is_asyncio:
             raise create_stop_error()
@@ -114,6 +118,11 @@ class Unwinding:
             "steps outside an exception handler, so the steps of enclosing `finally` and `with` blocks may be missing. "
             "Clean up by hand, and catch `Exception` instead of `BaseException` or everything."
         )
+
+    def _find_interrupted(self) -> list[Failure]:
+        """Return the call at which the current branch was cancelled, or else that of a branch it may have awaited."""
+        own = self._interrupted.get(current_loop_task() or threading.get_ident())
+        return [own] if own else list(islice(self._interrupted.values(), 1))
 
     def _stop_repeated_handler(self, call: Call, branch: object) -> None:
         """End a loop whose bare ``except`` would otherwise call its step for each of the remaining items."""
@@ -163,14 +172,16 @@ class Unwinding:
         if call.key in interrupted or len(interrupted) >= SIMILAR_CALLS_MAX:
             return Action.RUN
         failures = list(self._log.blocks.find_failures(call, branch, handled))
-        earlier = self._list_steps_before(call)
-        for failure in [*self._interrupted[:1], *earlier] if self.is_cancelled else [*failures[:1], *earlier]:
+        nearest, distant = self._list_steps_before(call)
+        earlier = [*nearest, *distant]
+        for failure in [*self._find_interrupted(), *earlier] if self.is_cancelled else [*failures[:1], *earlier]:
             if call.key in findings.cleanup_keys:
                 return Action.RUN
             if failure not in findings.cleanup_names:
                 similar = [] if failure in failures or findings.has_probed_branches else self._list_last_steps(failure)
                 findings.has_probed_branches |= len(similar) > 1
-                findings.probe = Probe(frozenset([failure, *similar]), may_miss=len(similar) > 1)
+                keys = (call.key, call.after) if failure in distant else None
+                findings.probe = Probe(frozenset([failure, *similar]), may_miss=len(similar) > 1, distant_call=keys)
                 return Action.REHEARSE
             if failure in failures and findings.cleanup_names[failure][call.name]:
                 findings.cleanup_keys.add(call.key)  # Its arguments may depend on the error.
@@ -206,8 +217,8 @@ class Unwinding:
             return []
         return [Failure(key, failure.kind) for key in last_keys if ended[key].step.name == failure.kind[0]]
 
-    def _list_steps_before(self, call: Call) -> list[Failure]:
-        """Return the steps that may be in the body of a block whose cleanup makes the call, the nearest first.
+    def _list_steps_before(self, call: Call) -> tuple[list[Failure], list[Failure]]:
+        """Return the nearest and the other steps that may be in the body of a block whose cleanup makes the call.
 
         A branch that the call's own has awaited may have run that step. Beyond the nearest steps, a loop counts once.
         """
@@ -221,15 +232,15 @@ class Unwinding:
         ends = {key: entry.end_order for key, entry in matcher.entries.items() if entry.end_order is not None}
         if ends and (latest := max(ends, key=ends.__getitem__)) not in self._log.history.cleanup_keys:
             steps[latest] = matcher.entries[latest].step.name
+        kinds: dict[tuple[str, str], bytes] = {}  # The latest step by its name and that of its successor.
         # The rest of the rehearsals is kept for the nearest steps of other branches.
         if self._log.blocks.findings.rehearsal_count < REHEARSALS_MAX // 2 and self._log.has_time_to_probe:
-            kinds: dict[tuple[str, str], bytes] = {}  # The latest step by its name and that of its successor.
             for key, (successor, name) in zip(names, pairwise([call.name, *names.values()]), strict=True):
                 kinds.setdefault((name, successor), key)
             for key in sorted(ends.keys() - names.keys(), key=ends.__getitem__, reverse=True):
                 kinds.setdefault((matcher.entries[key].step.name, ""), key)
-            steps |= {key: name for (name, _successor), key in kinds.items()}
-        return [Failure(key, (name, "")) for key, name in steps.items()]
+        distant = [Failure(key, (name, "")) for (name, _successor), key in kinds.items() if key not in steps]
+        return [Failure(key, (name, "")) for key, name in steps.items()], distant
 
 
 def _is_loop_cancellation(error: BaseException) -> bool:
