@@ -242,6 +242,35 @@ def test_cleanup_that_a_bare_except_hides_is_reported_as_failed(broker, body):
     assert "swallowed its cancellation" in explanation.why
 
 
+def has_more_jobs_than_threads(shop):
+    def job(item):
+        shop.collect(item)
+        sleep(DAY)
+
+    with shop.locked(), ThreadPoolExecutor(1) as pool:
+        for future in [pool.submit(copy_context().run, job, item) for item in range(2)]:
+            future.result()
+
+
+async def suppresses_alongside_a_branch(shop):
+    async with shop.alocked():
+        branch = asyncio.create_task(sleep(DAY))
+        await asyncio.sleep(0)
+        await shop.acollect()
+        with suppress(asyncio.CancelledError):
+            await sleep(DAY)
+        await shop.amail()
+        await branch
+
+
+@pytest.mark.parametrize("body", [has_more_jobs_than_threads, suppresses_alongside_a_branch])
+def test_branch_that_continues_without_a_bare_except_does_not_fail_the_cleanup(broker, body):
+    shop, handle = start(broker, body)
+    shop.log.clear()
+    assert (handle.cancel(wait=60), shop.log) == ("cancelled", ["unlock"])
+    assert broker.client.explain(handle.id).facts["cleanup"] == "complete"
+
+
 def test_handler_of_cancelled_error_does_not_continue_a_loop(broker):
     async def body(shop):
         async with shop.alocked():
@@ -338,6 +367,24 @@ def test_cleanup_of_many_steps_finishes(broker, body, log):
     shop.failures.clear()
     shop.log.clear()
     assert (handle.cancel(wait=60), shop.log) == ("cancelled", log)
+
+
+def test_step_that_equals_the_cleanup_of_a_distant_block_is_cancelled(broker):
+    def body(shop):
+        with ExitStack() as rollback:
+            rollback.callback(shop.mail, 1)
+            shop.lock()
+            rollback.pop_all()
+        for item in range(4):
+            shop.collect(item)
+        shop.mail(1)
+
+    shop = Shop()
+    fail(shop, "mail1", ConnectionError, ALWAYS)
+    shop, handle = start(broker, body, shop=shop)
+    shop.failures.clear()
+    shop.log.clear()
+    assert (handle.cancel(wait=60), shop.log) == ("cancelled", [])
 
 
 def test_long_loop_costs_few_replays(broker):
