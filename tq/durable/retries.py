@@ -5,6 +5,7 @@ meanwhile. An answer is therefore a *decision*, to which ``apply_decision`` make
 
 A durable function can branch on an answer, so its history stores each one. A replay receives the stored answer only
 while it has further records to match. At the end of the history, the question is about the current attempt again.
+If an attempt fails with an error for which it has received True, the next attempt asks again too.
 """
 
 from __future__ import annotations
@@ -74,6 +75,8 @@ def _find_futility(context: DurableContext, errors: list[BaseException]) -> Fail
 
 def apply_decision(context: DurableContext, error: BaseException, failure: FailureBody) -> FailureBody:
     """Return the failure to report, so that the broker does what ``will_retry`` has returned for this error."""
+    if context.step_log is not None:
+        _expire_answers(context.step_log, error)
     if failure.is_permanent or has_used_attempts(context):
         return failure
     decision, backoff = _find_decision(context, error), context.side_state.backoff
@@ -245,10 +248,26 @@ def _recall_or_decide(context: DurableContext, log: StepLog, error: BaseExceptio
     if stored is not None and is_replayed:
         if not stored and not log.sequencer.is_verifying_code:
             _note_decision(context, error, Decision.FINAL)
-        return stored
-    answer = _decide(context, error)
+        answer = stored
+    else:
+        answer = _decide(context, error)
     with log.writer.lock:
+        if answer:
+            promised = log.errors.promised
+            promised[key] = error
+            if len(promised) > DECISIONS_MAX:
+                del promised[next(iter(promised))]
         is_open = not (log.is_closed or log.sequencer.is_stopped or log.sequencer.is_verifying_code)
         if answer != stored and is_open and not context.cancelled:
             log.append_if_room(step_record.encode_retry_answer(key, answer))
     return answer
+
+
+def _expire_answers(log: StepLog, error: BaseException) -> None:
+    """Have the next attempt repeat the calls of ``will_retry`` that have promised a retry for this error."""
+    with log.writer.lock:
+        errors = log.errors
+        # A step that fails in `except` has the handled error as its context, although the function has moved on.
+        cause_ids = find_cause_ids(error, includes_contexts=not errors.pending, includes_suppressed=not errors.pending)
+        errors.unhandled_keys |= {key: None for key, promised in errors.promised.items() if id(promised) in cause_ids}
+        errors.promised.clear()  # The tracebacks keep the function's locals alive.

@@ -120,6 +120,68 @@ def test_a_replay_receives_the_answer_with_which_the_task_has_continued(broker, 
     assert (run(broker, remind, 4 * HOUR).state, mails) == ("completed", [0, 1, 2] if case == "loop" else [0])
 
 
+@pytest.mark.parametrize("source", ["step", "function"])
+@pytest.mark.parametrize("case", ["always", "if retried", "sleep", "wrapped", "replaced", "group"])
+def test_the_next_attempt_asks_again_although_a_step_has_followed_the_answer(broker, case, source):
+    effects, answers = [], {}
+
+    def note(name: str) -> None:
+        step(name=name)(lambda: effects.append(name))()
+
+    @App().durable_task(name="remind", retry=THRICE)
+    def remind() -> None:
+        note("before")
+        try:
+            if source == "step":
+                send_sms()
+            raise ConnectionError
+        except ConnectionError as error:
+            answers[current().attempt] = answer = current().will_retry(error)
+            if answer or case == "always":
+                note("audit")
+            if answer:
+                if case == "sleep":
+                    sleep(5)
+                elif case == "wrapped":
+                    raise OSError from error
+                elif case == "replaced":
+                    raise Retry.after(5) from None
+                elif case == "group":
+                    raise ExceptionGroup("", [error]) from None
+                raise
+            note("fallback")
+        sleep(HOUR)
+
+    assert (run(broker, remind, 2 * HOUR).state, effects) == ("completed", ["before", "audit", "fallback"])
+    assert answers[2] is True
+
+
+def test_a_step_that_receives_the_answer_pauses_the_last_attempt(broker):
+    note = step(name="note")(lambda answer: None)
+
+    @App().durable_task(name="remind", retry=THRICE)
+    def remind() -> None:
+        note(current().will_retry(error := ConnectionError()))
+        raise error
+
+    assert run(broker, remind).durable_status == "paused"
+
+
+def test_a_handled_error_keeps_its_answer_when_another_error_ends_the_attempts(broker):
+    effects = []
+    note = step(name="note")(lambda what: effects.append(what))
+
+    @App().durable_task(name="remind", retry=THRICE)
+    def remind() -> None:
+        try:
+            raise KeyError
+        except KeyError as error:
+            note(current().will_retry(error))
+            send_sms()
+
+    assert (run(broker, remind).state, effects) == ("dead", [True])
+
+
 def test_concurrent_branches_receive_their_own_answers(broker):
     mails = []
 

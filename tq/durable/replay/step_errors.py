@@ -68,6 +68,8 @@ class StepErrors:
         self.readings: dict[bytes, list[PendingError]] = {}
         # The names of the steps whose result caused an unhandled error, by key (`step_call.py`).
         self.rejected_results: dict[bytes, str] = {}
+        # The errors for which `will_retry` has returned True, by the call's key (`tq/durable/retries.py`).
+        self.promised: dict[bytes, BaseException] = {}
         # The errors that every later run will raise too, as `id(error) -> (error, operation name)`.
         self._final: dict[int, tuple[BaseException, str]] = {}
         # The function receives a decoded copy of a step's error. This is `id(copy) -> (copy, original)`.
