@@ -37,6 +37,23 @@ def test_batch_is_halved_only_if_its_policy_allows_another_call(options, error, 
         assert ({handle.status().state for handle in handles}, set(calls)) == ({"dead"}, sizes)
 
 
+@pytest.mark.parametrize("options", [{}, {"give_up_on": KeyError}, {"deadline": 900}])
+@pytest.mark.parametrize(("error", "others"), [(TypeError, "completed"), (ConnectionError, "scheduled")])
+def test_bug_holds_the_other_items_for_five_attempts_and_an_outage_splits_nothing(options, error, others):
+    app = App()
+
+    @app.batch_task(name="send", size=4, retry=Retry(jitter=0), **options)
+    def send(numbers: list[int]) -> None:
+        if 2 in numbers:
+            raise error
+
+    with memory_broker(check=False) as broker:
+        broker.run(app)
+        handles = send.submit_many([(number,) for number in range(4)])
+        broker.advance(200)
+        assert [handle.status().state for handle in handles] == [others, others, "scheduled", others]
+
+
 class SelectTenant(Middleware):
     def around(self, ctx, call_next):
         TENANT.set(ctx.headers["tenant"])

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple, NoReturn
 
+from tq import limits
 from tq.attempt.charges import AttemptCharges
 from tq.attempt.outcomes import ITEMIZED
 from tq.durable.context import has_used_attempts
 from tq.durable.retries import classify_error
 from tq.errors import InvalidState
 from tq.model.enums import FAIL, Reason
+from tq.model.programming_errors import PROGRAMMING_ERROR_NAMES
 from tq.model.reports import FATAL_REASON
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.worker.attempts.attempt import RunningAttempt
@@ -72,7 +74,7 @@ class BatchContext(AttemptContext):
             if (
                 kind == FAIL
                 and _is_shared(self, failure := FailureBody.decode(body))
-                and (failure.is_permanent or has_used_attempts(self))
+                and (failure.is_permanent or has_used_attempts(self) or _is_lasting_bug(self, failure))
             ):
                 return True  # The broker halves the batch instead of failing its items.
         return super().will_retry(error)
@@ -123,7 +125,8 @@ def split_outcome(attempt: RunningAttempt, outcome: AttemptOutcome) -> list[tupl
     if outcome.kind == FAIL and len(items) > 1:
         failure = FailureBody.decode(outcome.body)
         if _is_shared(attempt.context, failure):
-            outcome = AttemptOutcome(FAIL, failure._replace(is_shared=True).encode())
+            is_halved = failure.is_permanent or _is_lasting_bug(attempt.context, failure)
+            outcome = AttemptOutcome(FAIL, failure._replace(is_shared=True, is_permanent=is_halved).encode())
     return [(item, outcome) for item in items]
 
 
@@ -132,3 +135,9 @@ def _is_shared(context: AttemptContext, failure: FailureBody) -> bool:
     reason = failure.facts.no_retry_reason if failure.is_permanent and failure.facts is not None else ""
     has_given_up = failure.final_reason is Reason.PERMANENT and context.give_up_on is not None
     return reason == FATAL_REASON or not (has_given_up or context.max_attempts == 1)
+
+
+def _is_lasting_bug(context: AttemptContext, failure: FailureBody) -> bool:
+    """Return whether to halve a batch early, because one item's data is a likelier cause than an outage."""
+    error_type, _message, _traceback = failure.error
+    return context.attempt >= limits.ATTEMPTS_SHORT and error_type in PROGRAMMING_ERROR_NAMES
