@@ -56,6 +56,7 @@ class AttemptPrograms:
         self._witness = witness
         self._is_child = is_child
         self._programs: list[Program] = []
+        self._own_senders: set[int] = set()  # The programs that have signalled their own group, as with `kill 0`.
         self._is_stopped = False
         self._has_handler_ended = Event()
         self.has_cut_short = False
@@ -114,7 +115,13 @@ class AttemptPrograms:
 
     def _stop_if_signalled(self, program: Program) -> None:
         context = self.context
-        if context.verdict is not None or context.cancelled or self._witness.count_signals() == program.signal_count:
+        if context.verdict is not None or context.cancelled:
+            return
+        if not (senders := self._witness.list_senders(program.signal_count)):
+            return
+        programs = [program, *self._programs]
+        self._own_senders.update(each.popen.pid for each in programs if each.popen and each.popen.pid in senders)
+        if self._own_senders.issuperset(senders):  # Every further attempt would send the signal again.
             return
         if self._is_child and not self._wait_for_drain():
             program.signal_count = self._witness.count_signals()

@@ -1,4 +1,4 @@
-"""Counts the shutdown signals that were sent to a worker's whole process group or service, such as Ctrl-C.
+"""Lists the senders of the shutdown signals that reach a worker's whole process group or service, such as Ctrl-C.
 
 Such a signal also ends the programs of running tasks. An exit status does not show that, because many programs handle
 the signal. The worker's own handler cannot tell who else has received it, and may run after the task has completed.
@@ -15,7 +15,10 @@ import signal
 import struct
 import sys
 
-MESSAGE = struct.Struct("QQ")  # The number of a query, and in the response the number of signals.
+QUERY = struct.Struct("QQ")  # The number of the query, and the index of a signal.
+RESPONSE = struct.Struct("Qq")  # The number of the query, and the process ID of that signal's sender.
+NO_SIGNAL = -1
+UNKNOWN_SENDER = 0
 
 
 def main() -> None:
@@ -26,12 +29,19 @@ def main() -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
     if os.fork():
         os._exit(0)
-    count = 0
-    while query := sys.stdin.buffer.read(MESSAGE.size):
-        for number in signal.sigpending() & numbers:
-            signal.sigwait([number])
-            count += 1
-        os.write(0, MESSAGE.pack(MESSAGE.unpack(query)[0], count))
+    senders: list[int] = []
+    while data := sys.stdin.buffer.read(QUERY.size):
+        senders += map(_take_signal, signal.sigpending() & numbers)
+        query, index = QUERY.unpack(data)
+        os.write(0, RESPONSE.pack(query, senders[index] if index < len(senders) else NO_SIGNAL))
+
+
+def _take_signal(number: int) -> int:
+    """Consume a pending signal, and return its sender."""
+    if hasattr(signal, "sigwaitinfo"):  # macOS lacks it.
+        return signal.sigwaitinfo([number]).si_pid
+    signal.sigwait([number])
+    return UNKNOWN_SENDER
 
 
 if __name__ == "__main__":

@@ -26,7 +26,7 @@ class WitnessClient:
         self._lock = new_lock()
         self._socket: socket.socket | None = None
         self._queries = 0
-        self._count = 0
+        self._senders: list[int] = []  # One process ID for each signal.
         self._earlier_count = 0  # The signals that earlier witnesses have reported.
 
     def start_counting(self) -> int:
@@ -35,34 +35,41 @@ class WitnessClient:
             self.count_signals()
             if self._socket is None:
                 try:
-                    self._socket, self._earlier_count = _start_witness(), self._count
+                    self._socket, self._earlier_count = _start_witness(), len(self._senders)
                 except (OSError, subprocess.CalledProcessError) as error:
                     message = "tq: cannot start a helper process, so a signal can end a task's subprocess unnoticed: %s"
                     _once_log.warn(marks.WITNESS, message, error)
-            return self._count
+            return len(self._senders)
 
     def count_signals(self) -> int:
         """Return a number that has grown if a signal has arrived since an earlier call."""
         with self._lock:
             if self._socket is not None:
                 try:
-                    self._count = self._earlier_count + self._query(self._socket)
+                    while (sender := self._query_next(self._socket)) != witness.NO_SIGNAL:
+                        self._senders.append(sender)
                 except OSError:  # The witness was killed or stopped.
                     self._disconnect()
-            return self._count
+            return len(self._senders)
+
+    def list_senders(self, count: int) -> list[int]:
+        """Return the sender of each signal that has arrived since ``count_signals`` returned ``count``."""
+        with self._lock:
+            return self._senders[count : self.count_signals()]
 
     def close(self) -> None:
         with self._lock:
             self.count_signals()  # A thread that outlives its worker must still learn of an earlier signal.
             self._disconnect()
 
-    def _query(self, connection: socket.socket) -> int:
+    def _query_next(self, connection: socket.socket) -> int:
         self._queries += 1
-        connection.send(witness.MESSAGE.pack(self._queries, 0), getattr(socket, "MSG_NOSIGNAL", 0))
-        while response := connection.recv(witness.MESSAGE.size):
-            query, count = witness.MESSAGE.unpack(response)
+        index = len(self._senders) - self._earlier_count
+        connection.send(witness.QUERY.pack(self._queries, index), getattr(socket, "MSG_NOSIGNAL", 0))
+        while response := connection.recv(witness.RESPONSE.size):
+            query, sender = witness.RESPONSE.unpack(response)
             if query == self._queries:  # An interrupted thread may have left its response unread.
-                return int(count)
+                return int(sender)
         raise ConnectionResetError
 
     def _disconnect(self) -> None:

@@ -92,6 +92,11 @@ def test_cancellation_ends_only_the_programs_of_its_attempt(rig: Rig, host: str)
         (rig.sandbox.folder / f"{name}.started").unlink()
     assert rig.list_running() == others
 
+    if sys.platform == "linux":  # So does one whose script stops the worker with `kill 0`.
+        id = rig.submit("end_children", "group")
+        rig.worker.wait(WAIT_S)
+        assert (rig.client.get(id).state, len(rig.pids("group"))) == ("completed", 1)
+
 
 @pytest.mark.parametrize(("host", "number"), [("worker", signal.SIGTERM), ("embedded", signal.SIGINT)])
 def test_task_returns_if_a_signal_to_the_group_has_hit_its_program(rig: Rig, host: str, number: int) -> None:
