@@ -1,7 +1,10 @@
 """Hashes a task's code and the globals that it names, so that a map notices an edit.
 
 Comments, layout, docstrings and decorators do not count. Credentials are left out, even from the hashes, so that they
-can be rotated. Values are only read: no property, serializer or constructor is called.
+can be rotated. Recognizing them is a guess, so the function's code salts each hash of a global. A results file does not
+contain that code, and therefore does not suffice to test guesses at a weak secret.
+
+Values are only read: no property, serializer or constructor is called.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from collections import ChainMap, UserDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import date, time, timedelta
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from hashlib import sha256
 from numbers import Number
 from pathlib import PurePath
@@ -33,6 +36,8 @@ DEPTH_MAX: Final = 50
 _PRINTABLE: Final = (Number, type(None), PurePath, date, time, timedelta, UUID, range)
 _MAPPINGS: Final = (dict, MappingProxyType, ChainMap, UserDict, frozendict)
 _MISSING: Final = object()
+_CREDENTIAL_SYNTAX: Final = re.compile(r"""[:=]|['"],|tql?_""")  # A header, a URL, a parameter, a pair or tq's own key.
+_SAMPLE_KEY: Final = "Ab1" * 8  # It counts as a credential even under an ambiguous name, such as `token`.
 
 
 def hash_code(function: Callable[..., Any]) -> str:
@@ -79,8 +84,12 @@ def hash_globals(function: Callable[..., Any]) -> dict[str, str]:
     if type(function) is not FunctionType:
         return {}
     reader = _Reader(function.__globals__)
-    reader.read_code(function)
-    return reader.hashes
+    code = reader.read_code(function)
+    return {name: _digest(code + digest)[:16] for name, digest in reader.hashes.items()}
+
+
+def _digest(text: str) -> str:
+    return sha256(text.encode(errors="backslashreplace")).hexdigest()
 
 
 class _Reader:
@@ -90,6 +99,9 @@ class _Reader:
         self.hashes: dict[str, str] = {}
         self._module = module
         self._read_functions: set[FunctionType] = set()
+        # The containers of the current global, by ID and name. A graph has exponentially many paths to each of them.
+        # Holding a container keeps its ID unique.
+        self._described: dict[tuple[int, str], tuple[str, object]] = {}
 
     def read_code(self, function: FunctionType) -> str:
         """Hash the globals that a function names, and return its code."""
@@ -120,15 +132,22 @@ class _Reader:
             name, value = f"{name}.{attribute}", part
         if name not in self.hashes:
             self.hashes[name] = ""  # The value may be a function that names itself.
-            text = self._describe(name.rpartition(".")[2], value, ())
-            self.hashes[name] = sha256(text.encode(errors="backslashreplace")).hexdigest()[:16]
+            outer, self._described = self._described, {}
+            self.hashes[name] = _digest(self._describe(name.rpartition(".")[2], value, ()))
+            self._described = outer
 
     def _describe(self, name: str, value: Any, parents: tuple[int, ...]) -> str:
         """Return a text that is equal in two processes if the value is. That of an opaque object is constant."""
         cls: Any = type(value)  # `isinstance` would evaluate a lazy proxy.
+        if cls is str:
+            return repr(_without_credentials(name, value))
+        if cls in (int, float):
+            return str(value)
         if issubclass(cls, enum.Enum):
             return f"{value.name}={self._describe(name, value.value, parents)}"
         if issubclass(cls, (bytes, bytearray)):
+            if not (value.isascii() or _may_name_credential(name)):
+                return sha256(value).hexdigest()
             return repr(_without_credentials(name, value.decode("latin-1")))
         if issubclass(cls, str):
             return repr(_without_credentials(name, str.__str__(value)))
@@ -136,11 +155,15 @@ class _Reader:
             return str(value)
         if id(value) in parents or len(parents) > DEPTH_MAX:
             return ""
+        if described := self._described.get((id(value), name)):
+            return described[0]
         parents = (*parents, id(value))
         parts = [
             f"{key}:{self._describe(label, part, parents)}" for key, label, part in self._split(name, value, parents)
         ]
-        return f"({','.join(sorted(parts) if issubclass(cls, (set, frozenset)) else parts)})"
+        text = _digest(",".join(sorted(parts) if issubclass(cls, (set, frozenset)) else parts))
+        self._described[id(value), name] = text, value
+        return text
 
     def _split(self, name: str, value: Any, parents: tuple[int, ...]) -> list[tuple[str, str, Any]]:
         """Return the key of each part of a value, the name that may mark the part as a credential, and the part."""
@@ -157,7 +180,7 @@ class _Reader:
             if len(items) == 2 and type(items[0]) is str and not issubclass(cls, (set, frozenset)):
                 return [
                     ("", name, items[0]),
-                    ("", f"{name}_{items[0]}" if has_credential(items[0], "x") else name, items[1]),
+                    ("", f"{name}_{items[0]}" if _has_credential(items[0], "x") else name, items[1]),
                 ]
             return [("", name, item) for item in items]
         return _named(self._list_attributes(value))
@@ -226,10 +249,20 @@ def _is_written_by_hand(name: str, value: Any) -> bool:
 
 def _without_credentials(name: str, text: str) -> str:
     """Return a text without the words, or else the lines, that look like credentials. The rest may be a prompt."""
-    if not has_credential(name, text):
+    if not _has_credential(name, text):
         return text
-    lines = [" ".join(word for word in line.split() if not has_credential(name, word)) for line in text.splitlines()]
-    return "\n".join(line for line in lines if not has_credential(name, line))
+    lines = [" ".join(word for word in line.split() if not _has_credential(name, word)) for line in text.splitlines()]
+    return "\n".join(line for line in lines if not _has_credential(name, line))
+
+
+def _has_credential(name: str, text: str) -> bool:
+    """Call ``has_credential`` only if it can succeed, because a global can have millions of strings."""
+    return (_may_name_credential(name) or _CREDENTIAL_SYNTAX.search(text) is not None) and has_credential(name, text)
+
+
+@lru_cache(maxsize=1_024)
+def _may_name_credential(name: str) -> bool:
+    return has_credential(name, _SAMPLE_KEY)
 
 
 def _iter_codes(code: CodeType) -> Iterator[CodeType]:

@@ -95,6 +95,9 @@ EDITS = {
     "comprehension": ("p = 'OLD'", "list(p for _ in text)"),
     "next to a credential": ("CONFIG = {'api_key': 'sk-1', 'prompt': 'OLD'}", "CONFIG['prompt']"),
     "around a credential": ("prompt = 'OLD: call with password=hunter2'", "prompt[:3]"),
+    "graph": ("nodes = [{'p': 'OLD'} for _ in range(20)]\nfor each in nodes: each['to'] = nodes[:]", "len(nodes)"),
+    "shared parts": ("tree = ['OLD']\nfor _ in range(40): tree = [tree, tree]", "len(tree)"),
+    "binary": ("blob = 'é OLD'.encode()", "len(blob)"),
     "cycle": ("parts = ['OLD']\nparts.append(parts)", "parts[0]"),
 }
 HARMLESS = {
@@ -105,6 +108,9 @@ HARMLESS = {
     "credential": ("password = 'OLD'", "len(password)"),
     "nested credential": ("config = {'db': {'url': 'postgres://me:OLD@db/a'}, 'secrets': ['OLD']}", "len(config)"),
     "header": ("headers = [('Authorization', 'Bearer OLD')]", "len(headers)"),
+    "generated token": ("token = 'OLD' + '4eC39HqLyjWDarjtT1zdp7dc'", "len(token)"),
+    "parameter": ("dsn = 'host=db password=OLD'", "len(dsn)"),
+    "binary credential": ("secret = 'é OLD'.encode()", "len(secret)"),
     "secret type": ("import pydantic\nvalue = pydantic.SecretStr('OLD')", "value"),
     "client": ("lock, other = threading.Lock(), object()", "bool(lock and other and app and os.environ and sys.argv)"),
 }
@@ -142,6 +148,15 @@ def test_other_globals_leave_no_trace_in_the_file(load, case, tmp_path):
 
     first = load(*HARMLESS[case], "old")(), read_hashes()
     assert (load(*HARMLESS[case], "new")(), read_hashes()) == first
+
+
+def test_hash_of_an_unrecognized_secret_depends_on_code_that_the_file_lacks(load, tmp_path):
+    def read_hashes(use):
+        load("pin = '1234'", use, "")(keep_results=True)
+        with closing(sqlite3.connect(tmp_path / "answers.db")) as db:
+            return db.execute("SELECT hash FROM globals").fetchall()
+
+    assert read_hashes("len(pin)") != read_hashes("bool(pin)")
 
 
 def test_global_that_the_calls_change_does_not_conflict(load):
