@@ -34,9 +34,10 @@ from tq.client.sync_client import Client
 from tq.errors import BatchRefused, Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
 from tq.model.enums import PART_PAYLOAD, PART_RESULT, RUN_HEADER, VARIABLE_PAYLOAD_HEADER
 from tq.model.key_errors import is_key_conflict
-from tq.serialization.codecs import Codec
+from tq.serialization.codecs import JSON, Codec
 from tq.serialization.coercion import call_coercing, coerce
 from tq.serialization.custom_codecs import guarded, is_randomized, may_store_defaults
+from tq.serialization.enum_names import without_checksums
 from tq.serialization.json_options import KEY_FORM_WITH_DEFAULTS, force_options
 from tq.serialization.model_defaults import mark_tags
 from tq.serialization.nested_values import differ_in_class
@@ -202,8 +203,12 @@ def _resolve_payload(
         if not error.detail.get("purged"):
             return None
     if task is None or (RUN_HEADER in task.headers and task.type == spec.type):
-        if _has_other_headers(conflict) or not is_randomized(call.definition.codec, *call.bind(), spec.payload):
+        if _has_other_headers(conflict):
             return None
+        if not is_randomized(call.definition.codec, *call.bind(), spec.payload):
+            # Only the brokers can still compare the first payload, which an earlier release may have written.
+            payload = without_checksums(spec.payload) if spec.content_type == JSON else spec.payload
+            return None if payload == spec.payload else attrs.evolve(spec, payload=payload)
         return Submitted(to_bytes("id", id), "duplicate", conflict.detail.get("state"))
     if task.payload == spec.payload or not has_same_call(task, call):
         return None

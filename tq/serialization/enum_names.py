@@ -54,6 +54,12 @@ def read_checksums(data: bytes) -> set[int]:
     return {int(digits, 2) for digits in _CHECKSUM.findall(whitespace.translate(_TO_DIGITS))}
 
 
+def without_checksums(data: bytes) -> bytes:
+    """Return JSON as release 0.15.0 has written it."""
+    text = data.rstrip(b" \t")
+    return text + data[len(text) :].rpartition(_END)[2]
+
+
 def check_members(value: Any, checksums: Collection[int]) -> None:
     """Raise ``ConversionError`` if a member in a decoded value was stored under a name that now has another value."""
     for member in _find_members(value) if checksums else ():
