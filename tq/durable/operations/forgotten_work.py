@@ -100,7 +100,7 @@ class Ledger:
         self.unused: dict[int, Prepared] = {}
         self.candidates: dict[weakref.ref[Any], int] = {}  # The numbers of the existing, unsubmitted workflows.
         self.suspects: list[tuple[int, _Drop]] = []  # Each has the value of `count` at its drop.
-        self.raising: dict[int, int] = {}  # By the ID of the code, the offset of the last instruction that raised.
+        self.raising: dict[int, tuple[int, int]] = {}  # By the ID of the code, the location at which it last raised.
         self.codes: dict[int, tuple[CodeType, bool]] = {}
         self.origins: dict[_Calls, _Origin] = {}
         self.coroutines: dict[weakref.ref[_Coroutine], None] = {}
@@ -215,7 +215,7 @@ def _counts(context: DurableContext, ledger: Ledger | None, frame: FrameType, *,
         return False
     if ledger is None:  # The code is middleware or a low-level handler, whose end tq does not check.
         return is_bare
-    if not ledger.is_open or (not is_bare and ledger.raising.get(id(frame.f_code)) == frame.f_lasti):
+    if not ledger.is_open or (not is_bare and ledger.raising.get(id(frame.f_code)) == location_of(frame)):
         return False
     # A history that 0.15.0 or earlier began may already depend on any other drop.
     return is_bare or (log := context.step_log) is None or log.history.has_shields or not log.is_rerun
@@ -420,7 +420,7 @@ def _on_raise(code: CodeType, _offset: int, error: BaseException) -> None:
     if (ledger := _LEDGER.get()) is None or type(error) in _LOOP_ENDS:
         return
     frame = frame_running(code)
-    ledger.raising[id(code)] = frame.f_lasti  # The operands of the unfinished expression are freed next.
+    ledger.raising[id(code)] = location_of(frame)  # The operands of the unfinished expression are freed next.
     if ledger.is_own(code):
         ledger.error_count += 1
     elif code.co_flags & CO_COROUTINE:
