@@ -95,7 +95,7 @@ class AttemptPrograms:
         if program.is_cut_short:
             stop_unless_unwinding()
         elif status != 0 or not program.is_shielded:
-            self._stop_if_signalled(program)
+            self._stop_if_signalled([program])
 
     def __call__(self) -> None:
         step = CURRENT_STEP.get()
@@ -105,26 +105,31 @@ class AttemptPrograms:
 
     def _check_signals(self) -> None:
         """Stop the attempt if a signal may have hit a program. A success is trusted unless it ends a stream."""
+        suspects = []
         for program in list(self._programs):
             if (popen := program.popen) is not None and not program.is_cut_short:
                 status = _peek_status(popen)
                 if status is not None:  # Python closes its pipes and reaps it only when nothing refers to it.
                     self.forget(program)
                 if status != 0 or (popen.returncode is None and popen.stdout is not None):
-                    self._stop_if_signalled(program)
+                    suspects.append(program)
+        signal_count = self._witness.count_signals() if suspects else 0  # A query for each program would be slow.
+        if hit := [program for program in suspects if program.signal_count != signal_count]:
+            self._stop_if_signalled(hit)
 
-    def _stop_if_signalled(self, program: Program) -> None:
+    def _stop_if_signalled(self, suspects: list[Program]) -> None:
         context = self.context
         if context.verdict is not None or context.cancelled:
             return
-        if not (senders := self._witness.list_senders(program.signal_count)):
+        if not (senders := self._witness.list_senders(min(program.signal_count for program in suspects))):
             return
-        programs = [program, *self._programs]
+        programs = [*suspects, *self._programs]
         self._own_senders.update(each.popen.pid for each in programs if each.popen and each.popen.pid in senders)
         if self._own_senders.issuperset(senders):  # Every further attempt would send the signal again.
             return
         if self._is_child and not self._wait_for_drain():
-            program.signal_count = self._witness.count_signals()
+            for program in suspects:
+                program.signal_count = self._witness.count_signals()
             return
         get_log().warning("task will run again, because a signal hit its subprocess", id=context.id, type=context.type)
         self.stop(is_urgent=True)
