@@ -37,8 +37,13 @@ def omitting_checksums() -> AbstractContextManager[object]:
 
 
 def list_checksums(value: Any) -> list[int]:
-    """Return the checksums of the members in a value. A string that spells its member's name needs none."""
-    members = [member for member in _find_members(value) if str(member.value).lower() != member.name.lower()]
+    """Return the checksums of all members in a value, or none if each value spells its member's name.
+
+    A member without its own checksum could match that of another enum's member.
+    """
+    members = list(_find_members(value))
+    if all(str(member.value).lower() == member.name.lower() for member in members):
+        return []
     return sorted({_checksum(member.name, member.value) for member in members})
 
 
@@ -101,7 +106,7 @@ def _find_members(root: Any) -> Iterator[Any]:
         seen.add(id(part))
         if issubclass(cls, enum.Enum):
             members = list(part) if issubclass(cls, enum.Flag) else [part]
-            yield from (each for each in members if each.name and type(each.value) in (int, float, str))
+            yield from (each for each in members if type(each.name) is str and type(each.value) in (int, float, str))
         elif cls not in LEAVES:
             parts += children_of(part)
             if isinstance(part, Mapping):

@@ -65,6 +65,13 @@ def test_combined_flags_and_aliases():
         CODEC.decode(data, content_type, Hints(value=enum.Flag("Access", "READ DELETE WRITE")))
 
 
+def test_members_of_two_enums_are_not_confused():
+    language, voice = enum.Enum("Language", {"EN": "en", "AUTO": "auto"}), enum.Enum("Voice", {"AUTO": "en"})
+    hints, arguments = Hints(language=language, voice=voice), {"language": language.EN, "voice": voice.AUTO}
+    content_type, data = CODEC.encode(arguments, hints)
+    assert CODEC.decode(data, content_type, hints) == arguments
+
+
 def test_string_that_spells_its_name_needs_no_checksum():
     color = enum.StrEnum("Color", "RED")
     assert CODEC.encode({"value": color.RED}, Hints(value=color))[1] == b'{"value":"red"}'
