@@ -89,6 +89,12 @@ class AttemptPrograms:
         with suppress(ValueError):
             self._programs.remove(program)
 
+    def forget_if_unharmed(self, pid: int) -> None:
+        """Forget an exited program, so that a later signal is not taken for the cause of its failure."""
+        for program in [each for each in list(self._programs) if each.popen is not None and each.popen.pid == pid]:
+            if not program.is_cut_short and program.signal_count == self._witness.count_signals():
+                self.forget(program)
+
     def on_exited(self, program: Program, status: int) -> None:
         """Raise ``Stopped`` if the handler must not continue after this exit."""
         self.forget(program)

@@ -10,7 +10,7 @@ import os
 import shlex
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -34,24 +34,14 @@ _JOB: Final[ContextVar[tuple[AttemptContext, bool] | None]] = ContextVar("tq_job
 def track_programs(*, is_child: bool = False) -> Iterator[None]:
     """Track the programs that tasks start during the block. ``is_child`` is true in a worker's child process."""
     tracker, popen = _Tracker(is_child=is_child), subprocess.Popen
-    wrappers: list[tuple[object, str, Callable[[Any], Any]]] = [
-        (popen, "__init__", tracker.wrap_init),
-        (popen, "wait", tracker.wrap_wait),
-        (popen, "poll", tracker.wrap_poll),
-        (os, "system", tracker.wrap_system),
-        (ThreadPoolExecutor, "submit", tracker.wrap_submit),
-    ]
-    changes = []
-    for owner, name, wrap in wrappers:
-        original = getattr(owner, name)
-        setattr(owner, name, replacement := wraps(original)(wrap(original)))
-        changes.append((owner, name, original, replacement))
+    tracker.replace(popen, "__init__", tracker.wrap_init)
+    tracker.replace(popen, "wait", tracker.wrap_wait)
+    tracker.replace(popen, "poll", tracker.wrap_poll)
+    tracker.replace(os, "system", tracker.wrap_system)
+    tracker.replace(ThreadPoolExecutor, "submit", tracker.wrap_submit)
     try:
         yield
     finally:
-        for owner, name, original, replacement in changes:
-            if getattr(owner, name) is replacement:  # Otherwise a library has wrapped it since.
-                setattr(owner, name, original)
         tracker.close()
 
 
@@ -60,8 +50,18 @@ class _Tracker:
         self._pid: int | None = os.getpid()
         self._is_child = is_child
         self._witness = WitnessClient()
+        self._changes: dict[tuple[object, str], tuple[object, object]] = {}  # The original and its replacement.
+
+    def replace(self, owner: object, name: str, wrap: Callable[[Any], Any]) -> None:
+        if (owner, name) not in self._changes:
+            original = getattr(owner, name)
+            self._changes[owner, name] = original, (replacement := wraps(original)(wrap(original)))
+            setattr(owner, name, replacement)
 
     def close(self) -> None:
+        for (owner, name), (original, replacement) in list(self._changes.items()):
+            if getattr(owner, name) is replacement:  # Otherwise a library has wrapped it since.
+                setattr(owner, name, original)
         if os.getpid() == self._pid:
             self._pid = None
             self._witness.close()
@@ -81,6 +81,8 @@ class _Tracker:
         with LAZY_INIT_LOCK:
             if not isinstance(programs := context.check_programs, AttemptPrograms):
                 programs = context.check_programs = AttemptPrograms(context, self._witness, is_child=self._is_child)
+            if current_loop_library() == "asyncio":  # Other workers need not import it.
+                self.replace(sys.modules["asyncio.subprocess"].Process, "wait", self.wrap_asyncio_wait)
         return programs
 
     def _find_program(self, popen: subprocess.Popen[Any]) -> tuple[AttemptPrograms, Program] | None:
@@ -89,6 +91,19 @@ class _Tracker:
         if isinstance(programs, AttemptPrograms) and (program := programs.find(popen)) is not None:
             return programs, program
         return None
+
+    def _note_exit_on_loop(self, pid: int) -> None:
+        context = self._find_attempt()
+        if context is not None and isinstance(programs := context.check_programs, AttemptPrograms):
+            programs.forget_if_unharmed(pid)
+
+    def wrap_asyncio_wait(self, original: Callable[[Any], Awaitable[int]]) -> Callable[[Any], Awaitable[int]]:
+        async def wait(process: Any) -> int:
+            status = await original(process)
+            self._note_exit_on_loop(process.pid)
+            return status
+
+        return wait
 
     def wrap_init(self, original: Callable[..., None]) -> Callable[..., None]:
         def init(popen: subprocess.Popen[Any], /, *args: Any, **options: Any) -> None:
@@ -115,7 +130,9 @@ class _Tracker:
         def wait(popen: subprocess.Popen[Any], timeout: float | None = None) -> int:
             found = None if current_loop_library() == "trio" else self._find_program(popen)  # trio calls this itself.
             if found is None:
-                return original(popen, timeout)
+                status = original(popen, timeout)
+                self._note_exit_on_loop(popen.pid)
+                return status
             programs, program = found
             program.is_shielded |= _has_left_group(popen, waits=timeout is None)
             status = original(popen, timeout)
@@ -127,7 +144,9 @@ class _Tracker:
     def wrap_poll(self, original: Callable[..., int | None]) -> Callable[..., int | None]:
         def poll(popen: subprocess.Popen[Any]) -> int | None:
             status = original(popen)
-            if status is not None and not current_loop_library() and (found := self._find_program(popen)):
+            if status is not None and current_loop_library():
+                self._note_exit_on_loop(popen.pid)
+            elif status is not None and (found := self._find_program(popen)):
                 programs, program = found
                 if status != 0 or program.is_cut_short:  # It may have succeeded long before a signal.
                     programs.on_exited(program, status)

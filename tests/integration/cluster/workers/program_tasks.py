@@ -90,6 +90,22 @@ app.task(name="asyncio", queue=QUEUE)(astart)
 app.task(name="trio", queue=QUEUE, runtime="trio")(astart)
 
 
+async def probe(name: str) -> None:
+    """Run a program that fails as expected, and then work without a program."""
+    is_trio = name.startswith("trio")
+    if is_trio:
+        await trio.run_process(["false"], check=False)
+    else:
+        await (await asyncio.create_subprocess_exec("false", stdout=subprocess.PIPE)).communicate()
+    Path(f"{name}.started").write_text(str(os.getpid()))
+    while not Path(f"{name}.released").exists():
+        await (trio if is_trio else asyncio).sleep(0.1)
+
+
+app.task(name="asyncio_probe", queue=QUEUE)(probe)
+app.task(name="trio_probe", queue=QUEUE, runtime="trio")(probe)
+
+
 @app.task(name="retried", queue=QUEUE)
 def retried(name: str) -> None:
     """Run a program that ignores SIGTERM, and that records whether an earlier attempt's program is still running."""

@@ -20,6 +20,7 @@ THREAD_CASES = dict.fromkeys(WAYS, "thread") | {"asyncio": "asyncio", "to_thread
 CASES = {"worker": THREAD_CASES | {"run.child": "process"}, "embedded": THREAD_CASES}
 """The task type of each case, by host."""
 OUTSIDE_GROUP = {"own_group", "under_timeout"}
+PROBES = {name: name for name in ("asyncio_probe", "trio_probe")}
 SET_TERMINAL = "import fcntl, os, sys, termios; fcntl.ioctl(os.open(sys.argv[1], os.O_RDWR), termios.TIOCSCTTY, 0)"
 
 
@@ -104,15 +105,15 @@ def test_task_returns_if_a_signal_to_the_group_has_hit_its_program(rig: Rig, hos
     # A shell's background job ignores SIGINT, and so does a process that is in `os.system`.
     omitted = {"ignores_signal", "orphan", "system"} if host == "embedded" else {"ignores_signal"}
     cases = {name: type_ for name, type_ in CASES[host].items() if name not in omitted}
-    ids = rig.begin_all(cases)
+    ids, unharmed = rig.begin_all(cases | PROBES), {*OUTSIDE_GROUP, *PROBES}
     os.killpg(rig.worker.pid, number)
     if host == "worker":  # systemd signals every process of the service.
         os.killpg(os.getpgid(rig.pids("run.child")[0]), number)
-    rig.release(*OUTSIDE_GROUP)
+    rig.release(*unharmed)
     rig.worker.wait(WAIT_S)
     infos = {name: rig.client.get(id) for name, id in ids.items()}
-    assert {name for name, info in infos.items() if info.state == "completed"} == OUTSIDE_GROUP
-    assert {info.attempt for name, info in infos.items() if name not in OUTSIDE_GROUP} == {0}
+    assert {name for name, info in infos.items() if info.state == "completed"} == unharmed
+    assert {info.attempt for name, info in infos.items() if name not in unharmed} == {0}
 
 
 @pytest.mark.parametrize("host", CASES)
