@@ -121,7 +121,7 @@ def test_a_replay_receives_the_answer_with_which_the_task_has_continued(broker, 
 
 
 @pytest.mark.parametrize("source", ["step", "function"])
-@pytest.mark.parametrize("case", ["always", "if retried", "sleep", "wrapped", "replaced", "group"])
+@pytest.mark.parametrize("case", ["raise", "sleep", "wrapped", "replaced", "group"])
 def test_the_next_attempt_asks_again_although_a_step_has_followed_the_answer(broker, case, source):
     effects, answers = [], {}
 
@@ -137,16 +137,15 @@ def test_the_next_attempt_asks_again_although_a_step_has_followed_the_answer(bro
             raise ConnectionError
         except ConnectionError as error:
             answers[current().attempt] = answer = current().will_retry(error)
-            if answer or case == "always":
-                note("audit")
+            note("audit")
+            if case == "sleep":
+                sleep(5)
             if answer:
-                if case == "sleep":
-                    sleep(5)
-                elif case == "wrapped":
+                if case == "wrapped":
                     raise OSError from error
-                elif case == "replaced":
+                if case == "replaced":
                     raise Retry.after(5) from None
-                elif case == "group":
+                if case == "group":
                     raise ExceptionGroup("", [error]) from None
                 raise
             note("fallback")
@@ -156,15 +155,30 @@ def test_the_next_attempt_asks_again_although_a_step_has_followed_the_answer(bro
     assert answers[2] is True
 
 
-def test_a_step_that_receives_the_answer_pauses_the_last_attempt(broker):
-    note = step(name="note")(lambda answer: None)
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_new_answer_never_continues_a_block_that_has_been_closed(broker, is_cancelled):
+    effects = []
+    audit, fallback, close = (step(name=name)(lambda name=name: effects.append(name)) for name in "afc")
 
     @App().durable_task(name="remind", retry=THRICE)
     def remind() -> None:
-        note(current().will_retry(error := ConnectionError()))
-        raise error
+        try:
+            send_sms()
+        except ConnectionError as error:
+            answer = current().will_retry(error)
+            audit()
+            if answer:
+                raise
+            fallback()
+        finally:
+            close()
 
-    assert run(broker, remind).durable_status == "paused"
+    id = run(broker, remind, 1).id
+    if is_cancelled:
+        broker.client.cancel(id)
+    broker.advance(900)
+    info = broker.client.get(id)
+    assert (info.durable_status or info.state, effects) == ("cancelled" if is_cancelled else "paused", ["a", "c"])
 
 
 def test_a_handled_error_keeps_its_answer_when_another_error_ends_the_attempts(broker):
