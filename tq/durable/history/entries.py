@@ -161,7 +161,7 @@ class History:
         self.secrets: dict[str, bytes] = {}
         self.value_rows: dict[bytes, int] = {}  # The latest row of each recorded `Value.set`, by its key.
         # The answers of `will_retry`, by the call's key and the index of the attempt that stored them.
-        self._retry_answers: dict[bytes, dict[int, bool]] = {}
+        self._retry_answers: dict[bytes, dict[int, bool | None]] = {}  # None means that a retry asks again.
         self.last_failure_row = -1  # The row that ends the latest failed attempt.
         # The note of each step whose error has paused the task, by the step's key, until the task passes that step.
         self.paused_steps: dict[bytes, StepRecord] = {}
@@ -251,6 +251,8 @@ class History:
         """Return the latest answer that this call of ``will_retry`` had received by the end of an attempt, if any."""
         attempt = next(index for index, each in enumerate(self.attempts) if each is attempt_history)
         answers = reversed(self._retry_answers.get(key, {}).items())
+        if self.has_ending:  # An unwinding task follows its history instead of making another attempt.
+            return next((answer for index, answer in answers if index <= attempt and answer is not None), None)
         return next((answer for index, answer in answers if index <= attempt), None)
 
     def use_run_permission(self, number: int) -> StepRecord | None:
@@ -411,14 +413,18 @@ class History:
         """Start the history of a new attempt, which runs the failed operations listed in ``step.keys`` again.
 
         A failure that is not listed was handled by the task function. It is marked as final, so that replays raise it
-        again instead of retrying it.
+        again instead of retrying it. A listed call of ``will_retry`` is decided again. The operations after it stay
+        required, because they may include a cleanup after which no other branch may run.
         """
         failed, attempt = self.attempts[-1], len(self.attempts) - 1
         retried = {key: failed.required[key] for key in step.keys if key in failed.required}
-        if not retried:
+        answers = [self._retry_answers[key] for key in step.keys if key in self._retry_answers]
+        if not (retried or answers):
             return
+        for by_attempt in answers:
+            by_attempt[attempt + 1] = None
         self.rejected_results.update(key for key, entry in retried.items() if entry.step.kind is Kind.RESULT)
-        first_failure = min(entry.position for entry in retried.values())
+        first_failure = min((entry.position for entry in retried.values()), default=float("inf"))
         preceding_keys = {key: entry.first_record.after for key, entry in retried.items()}
         attempt_history = AttemptHistory(
             required={}, reusable=dict(failed.reusable), retried=failed.retried | preceding_keys
