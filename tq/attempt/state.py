@@ -167,6 +167,7 @@ class AttemptState(AttemptInfo):
         "function_thread",
         "give_up_on",
         "id_bytes",
+        "inherited_tags",
         "inputs",
         "may_be_partial",
         "may_block",
@@ -198,6 +199,7 @@ class AttemptState(AttemptInfo):
         self.channel = channel  # The route to the broker, or None outside a worker.
         self.inputs = inputs  # The results of the task's dependencies, or None if it receives none.
         self.give_up_on = give_up_on  # Decides whether an exception fails the task permanently.
+        self.inherited_tags: tuple[str, ...] = ()  # Those that the task passes on (`tq/model/owners.py`).
         self.cancelled = False  # Whether the handler should stop.
         self.draining = False  # Whether the worker is shutting down.
         self.may_be_partial = False  # Whether a timeout or shutdown has interrupted it, so results must be discarded.

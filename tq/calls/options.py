@@ -43,6 +43,7 @@ class ComputedOptions(TypedDict, total=False):
     concurrency_key: Key | None
     rate_key: Key | None
     fair_key: Key | None
+    owner: Key | None
     tags: Tags | None
     limits: Sequence[Limit] | None
 
@@ -83,6 +84,8 @@ class Options(SubmissionOptions, ComputedOptions, total=False):
         limits: The limits from ``App.limit`` that each attempt is charged for. They are added to the declared ones, and
             replace the cost and key of a declared limit with the same name.
         fair_key: Tasks of equal priority start round-robin across these keys, such as one key per tenant.
+        owner: The tenant or user whose work the task is, or a function that computes it. It is also the default
+            ``fair_key``. By default, a task has the owner of the task that submits it. None gives it no owner.
         delay: How long to wait after the submission before the task may start.
         not_before: The earliest start time, as a timezone-aware ``datetime`` or a Unix timestamp.
         idempotency_key: A key that makes the submission safe to repeat. Submitting the same task with the same key
@@ -210,6 +213,8 @@ def static_spec_fields(options: Mapping[str, Any]) -> dict[str, Any]:
     Tags and headers are copied, so that they can be reused. Options that are None are left to the broker's defaults.
     """
     fields = {name: value for name, value in options.items() if value is not None and name not in PER_CALL_OPTIONS}
+    if options.get("owner", ...) is None:  # Unlike an omitted owner, None stops the inheritance.
+        fields["owner"] = None
     if callable(fields.get("tags")):  # A function computes the tags from each call's arguments.
         del fields["tags"]
     elif "tags" in fields:

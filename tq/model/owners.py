@@ -1,15 +1,25 @@
-"""A task's *owner*, such as a tenant, which is stored as the tag ``tq-owner:NAME``."""
+"""A task's *owner*, such as a tenant, which is stored as the tag ``tq-owner:NAME``.
+
+That tag, ``CLEANUP_TAG`` and ``SHARED_TAG`` are the *inherited tags*. They describe the caller instead of the call, so
+a task passes them on to the tasks that it creates, and repeated submissions are compared without them.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Final
 
 from tq import limits
+from tq.model.enums import HOOK_HEADER, STEP_HEADER
 from tq.model.names import check_name
+from tq.model.task_options import Spec
 
 OWNER_PREFIX: Final = "tq-owner:"
 OWNER_CHARS_MAX: Final = limits.TAG_CHARS_MAX - len(OWNER_PREFIX)
+CLEANUP_TAG: Final = "tq-cleanup"
+"""On a task that a compensation, a hook, a ``finally`` block or a context manager's exit has created."""
+SHARED_TAG: Final = "tq-shared"
+"""On a task that the broker has returned to another owner's call."""
 
 
 def owner_tag(name: object) -> str:
@@ -23,3 +33,23 @@ def owner_of(tags: Iterable[str]) -> str | None:
         if tag.startswith(OWNER_PREFIX):
             return tag.removeprefix(OWNER_PREFIX)
     return None
+
+
+def is_cleanup(tags: Container[str], headers: Container[str]) -> bool:
+    """Return whether a task with these tags and header names is a compensation, a hook or another cleanup."""
+    return STEP_HEADER in headers or HOOK_HEADER in headers or CLEANUP_TAG in tags
+
+
+def is_inherited(tag: str) -> bool:
+    return tag.startswith(OWNER_PREFIX) or tag in (CLEANUP_TAG, SHARED_TAG)
+
+
+def list_passed_on(tags: Iterable[str], headers: Container[str]) -> tuple[str, ...]:
+    """Return the tags that a task passes on to the tasks that it creates."""
+    inherited = tuple(filter(is_inherited, tags))
+    return (*inherited, CLEANUP_TAG) if CLEANUP_TAG not in inherited and is_cleanup((), headers) else inherited
+
+
+def with_inherited(spec: Spec, tags: Iterable[str]) -> Spec:
+    """Return a task whose inherited tags are replaced with those among ``tags``."""
+    return spec._replace(tags=(*[tag for tag in spec.tags if not is_inherited(tag)], *filter(is_inherited, tags)))

@@ -248,6 +248,12 @@ FIELDS: Final = (
         Text(),
     ),
     Field(
+        "owner",
+        "NAME",
+        "Tenant or user whose work the task is. The tasks that it creates inherit the owner. It is also the default "
+        "--fair-key.",
+    ),
+    Field(
         "depends_on",
         "ID[:failure|:done]",
         "Run only after the task with this ID has completed. Append :failure to run if that task fails "

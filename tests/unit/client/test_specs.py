@@ -90,6 +90,7 @@ FIELD_CASES: list[tuple[dict[str, Any], dict[str, Any]]] = [
     ({"limits": [("user", "ana", 1), ("api", None, 3)]}, {"limits": (("api", None, 3), ("user", "ana", 1))}),
     ({"promise": True}, {"promise": True}),
     ({"kept_for": ID}, {"kept_for": ID}),
+    ({"owner": 7, "tags": ["a"]}, {"tags": ("a", "tq-owner:7")}),
     *(({field.name: "k"}, {field.name: "k"}) for field in FIELDS if isinstance(field.form, Text)),
     *(({field.name: 1.5}, {f"{field.name}_ms": 1500}) for field in FIELDS if isinstance(field.form, Duration)),
 ]

@@ -20,6 +20,7 @@ from tq import limits
 from tq.broker.leader.submit_batching import DEPENDENT_OPTIONS, Done
 from tq.errors import BrokerUnavailable, NotLeader, TqError
 from tq.model import task_spec
+from tq.model.owners import owner_of
 from tq.model.task_options import Option, Spec
 from tq.statemachine.commands import Submit
 
@@ -60,7 +61,8 @@ def estimate_weight(specs: list[bytes]) -> int:
 
 
 def _count_extra_operations(spec: Spec) -> int:
-    keys = (spec.order_key, spec.concurrency_key, spec.fair_key, spec.rate_key, spec.unique, spec.debounce)
+    fair_key = spec.fair_key or owner_of(spec.tags)
+    keys = (spec.order_key, spec.concurrency_key, fair_key, spec.rate_key, spec.unique, spec.debounce)
     key_count = sum(key is not None for key in (*keys, spec.idempotency_key))
     return KEY_OPERATIONS * key_count + LINK_OPERATIONS * (len(spec.limits) + len(spec.depends_on))
 

@@ -398,7 +398,8 @@ class BulkCommand:
             )
 
     def format_summary(self, job: Any) -> str:
-        return f"{PAST_TENSE[self.action]} {format_task_count(job.done)}"
+        spared = f", spared {format_task_count(job.spared)} (dead cleanups)" if job.spared else ""
+        return f"{PAST_TENSE[self.action]} {format_task_count(job.done)}{spared}"
 
 
 def _describe_groups(client: Client, groups: list[str]) -> str:

@@ -4,6 +4,8 @@ The client reads the existing task, and submits again with that task's volatile 
 everything else, so another tenant's task stays a conflict. Brokers ignore trace headers themselves, but not before
 their cluster uses TRACE_HEADERS_FORMAT, so those count as volatile too. So does the form of the call.
 
+Before OWNERS_FORMAT, brokers also compare the inherited tags, so a repeat takes those from the existing task too.
+
 An outbox resolves a difference in the policy (``declared_options.POLICY``) in the same way.
 
 A ``Retry`` without ``max_attempts`` had five attempts up to 0.14.0, so a task that such a release has stored is
@@ -24,6 +26,7 @@ from tq.client.specs import TaskSpec
 from tq.errors import NotFound, PermissionDenied, TqError
 from tq.model.declared_options import POLICY
 from tq.model.enums import POSITIONAL_HEADER
+from tq.model.owners import is_inherited, owner_of, with_inherited
 from tq.model.task_spec import Spec, encode_with, options_of, parse, parse_each
 from tq.model.trace_headers import as_repeat_of, spec_without_trace
 from tq.protocol import messages as m
@@ -51,12 +54,16 @@ def resolve_repeats(
         if not isinstance(spec, Spec) or not (operations.gate.volatile_headers or _may_be_repeat(spec, error)):
             continue
         names_task = error is not None and "id" in error.detail
-        headers = (yield from _read_headers(operations, outcomes[position].raw_id, timeout)) if names_task else None
+        task = (yield from _read_task(operations, outcomes[position].raw_id, timeout)) if names_task else None
+        headers = None if task is None else dict(task.get("headers") or {})
+        tags = spec.tags if task is None else task.get("tags") or ()
+        if task is None and owner_of(tags) is None:  # The task is unreadable, and may come from outside a cleanup.
+            tags = ()
         if headers is None:  # A rejected atomic batch can repeat one of its own tasks, which was then not stored.
             headers = in_batch[spec.idempotency_key or spec.id]
             if headers == dict(spec.headers):  # The task is unreadable, and may come from a submitter without a form.
                 headers = {name: value for name, value in headers.items() if name != POSITIONAL_HEADER}
-        if (repeat := as_repeat_of(spec, headers, volatile)) != spec:
+        if (repeat := as_repeat_of(with_inherited(spec, tags), headers, volatile)) != spec:
             repeats[position] = encode_with(repeat, options_of(raws[position]))
     if repeats:
         outcomes = yield from _resend(raws, outcomes, repeats, send)
@@ -75,10 +82,10 @@ def _adopt_five_attempts(raws: list[bytes], outcomes: list[Submitted], send: Sen
 
 
 def _may_be_repeat(spec: Spec, conflict: TqError | None) -> bool:
-    """Return whether a trace or the form of a call may be the cause of a conflict."""
+    """Return whether a trace, an inherited tag or the form of a call may be the cause of a conflict."""
     differs = () if conflict is None else conflict.detail.get("differs", ())
     has_form = POSITIONAL_HEADER in dict(spec.headers) or f"headers.{POSITIONAL_HEADER}" in differs
-    return has_form or spec_without_trace(spec) != spec
+    return has_form or "tags" in differs or any(map(is_inherited, spec.tags)) or spec_without_trace(spec) != spec
 
 
 def adopt_earlier_policies(raws: list[bytes], outcomes: list[Submitted], send: Send) -> Operation[list[Submitted]]:
@@ -117,15 +124,15 @@ def _resend(
     return [latest.get(position, item) for position, item in enumerate(outcomes)]
 
 
-def _read_headers(operations: BaseOperations, id: bytes, timeout: Seconds | None) -> Operation[dict[str, str] | None]:
-    """Return the headers of the existing task ``id``, or None if it is not stored or the API key may not read it."""
+def _read_task(operations: BaseOperations, id: bytes, timeout: Seconds | None) -> Operation[Mapping[str, Any] | None]:
+    """Return the existing task ``id``, or None if it is not stored or the API key may not read it."""
     try:
         reply = yield from operations.request(
             lambda rid: m.GetTask(rid, id, 0, operations.read_index(), True), m.GetReply, timeout
         )
     except NotFound, PermissionDenied:
         return None
-    return dict(reply.task.get("headers") or {})
+    return reply.task
 
 
 # ---- A call's own earlier copy ----

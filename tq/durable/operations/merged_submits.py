@@ -20,6 +20,7 @@ lazy import anyio
 from tq.calls.effects import Effect, client_call
 from tq.calls.gates import gate_of
 from tq.calls.nodes import TaskNode
+from tq.client.inheritance import is_cleaning_up
 from tq.client.models import Submitted
 from tq.client.specs import TaskSpec
 from tq.client.sync_client import Client
@@ -53,6 +54,8 @@ async def _submit(operation: DurableOperation, workflow: AnyWorkflow, ids: list[
     node, gate, step_log = workflow.nodes[0], gate_of(workflow.app), operation.step_log
     # Middleware must run once for each task, and with the context variables of its own coroutine.
     if not isinstance(node, TaskNode) or gate.middleware is not None:
+        return None
+    if is_cleaning_up(operation.context):  # Only this coroutine's call stack shows that.
         return None
     requests, key = step_log.waits.merged_submits, (threading.get_ident(), workflow.app, gate, node.task.queue)
     if (request := requests.get(key)) is not None:

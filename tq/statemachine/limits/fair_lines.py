@@ -38,7 +38,7 @@ _LINE: Final = struct.Struct(">QQI")
 def assign_position(ctx: ApplyContext, task: Task, uses: Sequence[LimitUse]) -> tuple[int, int]:
     """Return the ``(round, ordinal)`` of a task or step request that has key limits or needs the named ``uses``."""
     queue, priority = task.queue, task.priority
-    fair_key = ctx.load_spec(task.id).fair_key or fairness.NO_KEY
+    fair_key = fairness.key_of(ctx, ctx.load_spec(task.id)) or fairness.NO_KEY
     queue_round = fairness.current_round(ctx, queue, priority)
     epoch = ctx.queue_settings.fair_ordinals[queue]
     _queue, _base, shared, _keyed = signature_of(queue, 0, uses)

@@ -20,7 +20,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from tq.model.owners import owner_of
+from tq.model.task_spec import Spec
 from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.log_formats import OWNERS_FORMAT
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import Pair
@@ -29,6 +32,13 @@ FIRST_ORDINAL: Final = 1 << 20
 """The first ordinal within a round. It is above all ordinals that a log entry assigns."""
 NO_KEY: Final = ""
 _SWEEP_ROWS: Final = 3  # Each new key checks this many other keys for deletion.
+
+
+def key_of(ctx: ApplyContext, spec: Spec) -> str | None:
+    """Return a task's fair key, which defaults to its owner."""
+    if spec.fair_key is not None or not spec.tags or spec.promise or ctx.state_format < OWNERS_FORMAT:
+        return spec.fair_key
+    return owner_of(spec.tags) or None
 
 
 def enable(ctx: ApplyContext, queue: int) -> None:

@@ -31,6 +31,7 @@ from tq.model.enums import (
     EventKind,
     SubmitOutcome,
 )
+from tq.model.owners import with_inherited
 from tq.model.positions import SUBMIT_ITEM_ID, SUBMIT_ITEM_OUTCOME
 from tq.model.task_spec import Spec, encode_with, options_of, parse
 from tq.statemachine import stored_text
@@ -164,6 +165,5 @@ def _with_call(old: Spec, spec: Spec) -> Spec:
 
     headers = [(name, value) for name, value in old.headers if not is_of_call(name)]
     headers += [(name, value) for name, value in spec.headers if is_of_call(name)]
-    return old._replace(
-        payload=spec.payload, content_type=spec.content_type, tags=spec.tags, headers=tuple(sorted(headers))
-    )
+    tags = with_inherited(spec, old.tags).tags  # The first submission decides whose task it is.
+    return old._replace(payload=spec.payload, content_type=spec.content_type, tags=tags, headers=tuple(sorted(headers)))

@@ -16,7 +16,7 @@ from tq.model.enums import JOB_CANCEL, State
 from tq.statemachine import format_version
 from tq.statemachine.apply_context import ReadContext
 from tq.statemachine.durable.compensated_children import UndoCache
-from tq.statemachine.tasks import waiting_retries
+from tq.statemachine.tasks import sparing, waiting_retries
 from tq.statemachine.tasks.bulk_jobs import (
     CANCEL_SCAN_FACTOR,
     BulkJob,
@@ -60,17 +60,20 @@ def dry_run(
     matcher = Matcher(txn, task_filter, can_interrupt=True)
     if matcher.is_empty:
         return
-    if verb == JOB_CANCEL:
-        yield from _scan_unfinished(txn, matcher, states, until_ms)
-        return
     undo_cache: UndoCache = {}
     is_sparing = spares_cancelled(txn, task_filter)
 
     def check(task: Task) -> tuple[bool, int]:
         ctx = ReadContext(txn)  # Each task gets a whole read budget.
         ctx.undo_cache = undo_cache
-        return is_protected(ctx, verb, task, is_sparing=is_sparing, is_out_of_order=is_out_of_order), ctx.read_bytes
+        is_skipped = sparing.is_spared(ctx, verb, task_filter, task) or (
+            verb != JOB_CANCEL and is_protected(ctx, verb, task, is_sparing=is_sparing, is_out_of_order=is_out_of_order)
+        )
+        return is_skipped, ctx.read_bytes
 
+    if verb == JOB_CANCEL:
+        yield from _scan_unfinished(txn, matcher, states, until_ms, check)
+        return
     for state in states:
         if state is State.SCHEDULED:
             yield from _scan_backoffs(txn, matcher, until_ms)
@@ -78,12 +81,14 @@ def dry_run(
             yield from _scan_ended(txn, matcher, state, until_ms, check)
 
 
-def _scan_unfinished(txn: ReadTxn, matcher: Matcher, states: list[State], until_ms: int) -> Iterator[list[Task]]:
+def _scan_unfinished(
+    txn: ReadTxn, matcher: Matcher, states: list[State], until_ms: int, check: _Check
+) -> Iterator[list[Task]]:
     """Yield pages of the matching tasks that a bulk cancel would affect, starting at the highest ID."""
     last: bytes | None = None
     while rows := txn.scan_back(Table.TASKS, b"", last, UNFINISHED_PAGE):
         candidates = [(id, raw) for id, raw in rows if is_cancel_candidate(raw, states, until_ms)]
-        page, checked_count = _match(matcher, candidates)
+        page, checked_count = _match(matcher, candidates, check)
         # If matching stopped early because it read too much, the next page starts with the first unchecked task.
         last = rows[-1][0] if checked_count == len(candidates) else keys.after(candidates[checked_count][0])
         yield page
@@ -116,7 +121,7 @@ def _scan_backoffs(txn: ReadTxn, matcher: Matcher, until_ms: int) -> Iterator[li
         yield page
 
 
-def _match(matcher: Matcher, headers: list[Pair], check: _Check = lambda _task: (False, 0)) -> tuple[list[Task], int]:
+def _match(matcher: Matcher, headers: list[Pair], check: _Check) -> tuple[list[Task], int]:
     """Return the matching tasks among ``(ID, header)`` pairs, and how many were checked before the page ended.
 
     Some filters also read a task's spec or history, so the page ends once it and ``check`` have read ``PAGE_BYTES``.

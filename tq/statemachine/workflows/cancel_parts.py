@@ -17,7 +17,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import WorkflowCancel
 from tq.statemachine.durable import awaited_children, cancelled_children
 from tq.statemachine.durable.compensated_children import ANCESTORS_MAX
-from tq.statemachine.tasks import cancel, withdrawals
+from tq.statemachine.tasks import cancel, sparing, withdrawals
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load, must_load
 from tq.statemachine.workflows import (
@@ -93,7 +93,7 @@ def _run_slice(ctx: ApplyContext, work: list[Any], budget: int) -> tuple[int, li
                     is_needed, next_row = sharing.find_outside_waiter(ctx, part.id, after)
                 if next_row is not None:
                     return budget, [action, workflow_id, next_row, below, fields]
-                is_cancelled = not is_needed
+                is_cancelled = not is_needed and not sparing.is_shared(ctx, part.id)
             if is_cancelled:
                 _cancel_part(ctx, workflow, item, request, saga)
         after, below = b"", part.number

@@ -9,6 +9,7 @@ from tq import limits
 from tq.model.enums import STEP_HEADER, Reason, State
 from tq.model.task_spec import ON_DONE, ON_FAILURE
 from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.tasks import sparing
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import PARENT_ENDED, load
@@ -40,8 +41,10 @@ def is_in_cancelled_group(ctx: ApplyContext, item: Task | Group) -> bool:
 
 
 def is_member_shared(ctx: ApplyContext, item: Task | Group) -> bool:
-    """Return whether a member of a cancelled workflow's group must continue. A promise never does."""
+    """Return whether a member of a cancelled workflow's group must continue. A promise must only for another owner."""
     assert item.member is not None
+    if sparing.is_shared(ctx, item.id):
+        return True
     if item.reason == Reason.UNANSWERED:
         return False
     if group.is_adopted(ctx.txn, item, group.must_load(ctx, item.member.group)):

@@ -58,6 +58,9 @@ class BatchContext(AttemptContext):
             first.give_up_on,
         )
         self.items = self.passed = items
+        self.inherited_tags = tuple(
+            tag for tag in first.inherited_tags if all(tag in item.context.inherited_tags for item in items)
+        )
         # The item with the latest deadline decides whether any is retried in time.
         backoff = items[deadlines.index(self.deadline)].context.side_state.backoff
         self.side_state.backoff = backoff if backoff is None or len(items) == 1 else backoff._replace(next_run=None)

@@ -1,0 +1,78 @@
+"""Gives new tasks the inherited tags (``tq/model/owners.py``) of the task that creates them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextvars import ContextVar
+from typing import Any, Final
+
+import attrs
+
+from tq import limits
+from tq.client.task_records import TaskSpec
+from tq.model.owners import CLEANUP_TAG, OWNER_PREFIX, SHARED_TAG, owner_of
+from tq.runtime.finally_blocks import is_in_finally
+from tq.runtime.frames import current_frames, module_of
+from tq.util.running_task import CURRENT_CONTEXT
+
+_IS_CLEANING_UP: Final = ContextVar("tq_is_cleaning_up", default=False)
+_EXIT_METHODS: Final = ("__exit__", "__aexit__")
+_OUTSIDE_TASK: Final = ("tq.app.invoke", "tq.worker.executors", "asyncio.events", "trio._core._run")
+"""The modules that call a task's code. Their callers belong to the program that runs the worker."""
+_IGNORED_PACKAGES: Final = frozenset({"tq", "django", "sqlalchemy"})
+"""The exit of a transaction runs its commit callbacks, which submit ordinary work."""
+
+
+def inherit(specs: list[TaskSpec], context: Any, *, may_be_cleanup: bool = True) -> list[TaskSpec]:
+    """Return the tasks that the running task with this ``context`` is creating, with their inherited tags.
+
+    A task without an owner or tags stays unchanged, because no filter by tag can select it.
+    """
+    passed_on: tuple[str, ...] = context.inherited_tags
+    owner = owner_of(passed_on) if passed_on else None
+    if owner is None and not any(spec.tags or spec.owner is not ... for spec in specs):
+        return specs
+    is_cleanup = may_be_cleanup and (CLEANUP_TAG in passed_on or is_cleaning_up(context))
+    if owner is None and not is_cleanup:
+        return specs
+    is_shared = may_be_cleanup and SHARED_TAG in passed_on
+    return [_inherit(spec, owner, is_cleanup=is_cleanup, is_shared=is_shared) for spec in specs]
+
+
+def is_cleaning_up(context: Any) -> bool:
+    """Return whether the running task calls from a ``finally`` block or from the exit of a context manager."""
+    if _IS_CLEANING_UP.get() or (context.step_log is not None and context.step_log.is_unwinding):
+        return True
+    for frame in current_frames():
+        module = module_of(frame)
+        if module.startswith(_OUTSIDE_TASK):
+            break
+        is_ignored = module.partition(".")[0] in _IGNORED_PACKAGES
+        if not is_ignored and (frame.f_code.co_name in _EXIT_METHODS or is_in_finally(frame)):
+            return True
+    return False
+
+
+def wrap_for_thread[T](submit: Callable[[], T]) -> Callable[[], T]:
+    """Prepare a submission for another thread, whose call stack does not show whether the caller is cleaning up."""
+    if (context := CURRENT_CONTEXT.get(None)) is None or not is_cleaning_up(context):
+        return submit
+
+    def submit_cleanup() -> T:
+        with _IS_CLEANING_UP.set(True):
+            return submit()
+
+    return submit_cleanup
+
+
+def _inherit(spec: TaskSpec, caller_owner: str | None, *, is_cleanup: bool, is_shared: bool) -> TaskSpec:
+    if isinstance(spec.tags, str) or not isinstance(spec.tags, Iterable):
+        return spec  # Encoding reports the error.
+    tags, owner, marks = list(spec.tags), spec.owner, [CLEANUP_TAG] * is_cleanup
+    has_owner_tag = any(isinstance(tag, str) and tag.startswith(OWNER_PREFIX) for tag in tags)
+    if owner is ... and not has_owner_tag and caller_owner is not None:
+        owner = caller_owner
+        marks += [SHARED_TAG] * is_shared
+    if (count := len(tags) + isinstance(owner, str)) > 0:
+        tags += [mark for mark in marks if mark not in tags][: max(0, limits.TAGS_MAX - count)]
+    return attrs.evolve(spec, tags=tags, owner=owner)
