@@ -13,14 +13,13 @@ from tq.client.task_records import TaskSpec
 from tq.model.owners import CLEANUP_TAG, OWNER_PREFIX, SHARED_TAG, owner_of
 from tq.runtime.finally_blocks import is_in_finally
 from tq.runtime.frames import current_frames, module_of
+from tq.util.libraries import list_hooks
 from tq.util.running_task import CURRENT_CONTEXT
 
 _IS_CLEANING_UP: Final = ContextVar("tq_is_cleaning_up", default=False)
 _EXIT_METHODS: Final = ("__exit__", "__aexit__")
 _OUTSIDE_TASK: Final = ("tq.app.invoke", "tq.worker.executors", "asyncio.events", "trio._core._run")
 """The modules that call a task's code. Their callers belong to the program that runs the worker."""
-_IGNORED_PACKAGES: Final = frozenset({"tq", "django", "sqlalchemy"})
-"""The exit of a transaction runs its commit callbacks, which submit ordinary work."""
 
 
 def inherit(specs: list[TaskSpec], context: Any, *, may_be_cleanup: bool = True) -> list[TaskSpec]:
@@ -43,12 +42,16 @@ def is_cleaning_up(context: Any) -> bool:
     """Return whether the running task calls from a ``finally`` block or from the exit of a context manager."""
     if _IS_CLEANING_UP.get() or (context.step_log is not None and context.step_log.is_unwinding):
         return True
+    libraries, committer = list_hooks(), ""
     for frame in current_frames():
         module = module_of(frame)
         if module.startswith(_OUTSIDE_TASK):
             break
-        is_ignored = module.partition(".")[0] in _IGNORED_PACKAGES
-        if not is_ignored and (frame.f_code.co_name in _EXIT_METHODS or is_in_finally(frame)):
+        if (package := module.partition(".")[0]) in ("tq", committer):
+            continue
+        if any(hooks.is_commit(frame) for hooks in libraries):
+            committer = package  # The exit of a transaction runs its commit callbacks, which submit ordinary work.
+        elif is_in_finally(frame) or (not committer and frame.f_code.co_name in _EXIT_METHODS):
             return True
     return False
 

@@ -270,10 +270,10 @@ def test_a_shared_promise_and_the_children_of_a_shared_task_are_spared(app, brok
 
 
 def test_an_earlier_log_format_accepts_repeats_from_other_owners_and_cleanups(app, monkeypatch):
-    monkeypatch.setattr("tq.statemachine.tasks.retention.OWNERS_FORMAT", 255)
+    for module in ("retention", "sparing"):
+        monkeypatch.setattr(f"tq.statemachine.tasks.{module}.OWNERS_FORMAT", 255)
     index = declare(app, "index", tags=["t"], delay=300).options(idempotency_key="k")
     edit = app.task(name="edit")(lambda: in_finally(index.submit, lambda: None))
-    monkeypatch.setattr("tq.statemachine.tasks.sparing.OWNERS_FORMAT", 255)
     with memory_broker() as broker:
         broker.run(app)
         index.options(owner="acme").submit()
