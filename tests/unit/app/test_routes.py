@@ -453,3 +453,16 @@ def test_a_header_does_not_describe_an_ignored_change_of_the_payload(route, chan
         spec = MiddlewareChain(middleware).add_headers(TaskSpec("retract", plain), route)
         assert (spec.payload, spec.headers["tenant"], "packed" in spec.headers) == (plain, "public", gets_header)
         assert ("'packed'" in caplog.text) != gets_header
+
+
+@pytest.mark.roles(app="operator", reason="sets and runs a schedule")
+@pytest.mark.parametrize("route", ROUTES)
+def test_every_route_passes_the_owner_on(url, caplog, route):
+    caller, _applies, create = ROUTES[route]
+    with memory_broker() as broker:
+        site = Site(broker, url, caplog, is_production=False)
+        task, site.errors = site._probes.pop(), []
+        site._calls.append((create, task, 1))
+        group([site._hosts["durable" if caller == "durable" else "plain"].task(0)]).options(owner="acme").submit()
+        broker.advance(5)
+        assert [each.tags for each in broker.client.list_all(type=task.name)] == [("tq-owner:acme",)]

@@ -72,3 +72,8 @@ def test_wait_includes_a_stopping_holder_of_the_key(options: list[str], wait_s: 
     client = FakeClient(_find_holder=NotFound("no task holds the key"))
     assert run(client, "cancel", "--unique", "k", "--wait", "5", *options).exit_code != 0
     assert client.requests == [("_find_holder", ("k",), {"wait": wait_s})]
+
+
+def test_the_summary_counts_spared_tasks() -> None:
+    result = run(FakeClient(cancel_where=attrs.evolve(JOB, spared=2)), "cancel", "--tag", "t", "--yes")
+    assert result.stdout.endswith(", spared 2 tasks (cleanups or shared work)\n")
