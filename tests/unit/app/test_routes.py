@@ -455,7 +455,7 @@ def test_a_header_does_not_describe_an_ignored_change_of_the_payload(route, chan
         assert ("'packed'" in caplog.text) != gets_header
 
 
-@pytest.mark.roles(app="operator", reason="sets and runs a schedule")
+@pytest.mark.roles(worker="worker,operator", reason="sets and runs a schedule")
 @pytest.mark.parametrize("route", ROUTES)
 def test_every_route_passes_the_owner_on(url, caplog, route):
     caller, _applies, create = ROUTES[route]
