@@ -266,6 +266,8 @@ def _possible_hashes(txn: ReadTxn, id: bytes, spec: Spec, state_format: int) -> 
         return
     if (untraced := spec_without_trace(spec)) != spec:
         yield content_hash(untraced)
+    if (compared := as_compared(spec, state_format)) != untraced:
+        yield content_hash(compared)
     if not _is_much_larger(txn, id, spec) and (stored := txn.get(Table.SPECS, id)) is not None:
         yield content_hash(as_repeat_of(spec, dict(parse(stored).headers)))
 

@@ -28,6 +28,7 @@ from tq.errors import (
     WaitTimeout,
 )
 from tq.model.enums import EVENT_KINDS, KEY_STATUSES, STATE_GROUPS, STATE_NAMES
+from tq.model.owners import OWNER_CHARS_MAX
 from tq.model.task_options import FIELDS, LimitUse
 from tq.model.task_spec import JSON
 from tq.model.views import AttemptError
@@ -139,6 +140,7 @@ _VALIDATORS: Final[dict[str, Validator]] = {
     "idempotency_key": SingleLine(),
     "tags": Array(Name(limits.TAG_CHARS_MAX), 0, limits.TAGS_MAX, is_unique=True),
     "headers": StringMap(HEADERS_MAX),
+    "owner": Name(OWNER_CHARS_MAX),
     "id": UUID,
     "kept_for": UUID,
     "depends_on": Array(_DEPENDS_ON, 0, limits.DEPENDS_ON_MAX),
