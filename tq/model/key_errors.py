@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from tq.errors import Conflict, InvalidRequest
+from tq.errors import Conflict, InvalidRequest, TqError, Unsupported
+from tq.model.task_spec import UNIQUE_CANCEL
 
 KEY_MISTAKE = "is_key_mistake"
 """The entry in an error's ``detail`` which marks a key that the code must spell differently."""
@@ -11,6 +12,17 @@ KEY_MISTAKE = "is_key_mistake"
 def is_key_conflict(error: BaseException) -> bool:
     """Return whether the holder of a submission's unique key cannot do its work. The submission repeats nothing."""
     return isinstance(error, Conflict) and error.detail.get("field") == "unique"
+
+
+def explain_unsupported_policy(error: TqError) -> TqError:
+    """Return a broker's error, or a clearer one if it is how log format 14 rejects ``Unique(overlap="cancel")``."""
+    if (error.detail.get("field"), error.detail.get("value")) != ("unique.during", str(UNIQUE_CANCEL)):
+        return error
+    return Unsupported(
+        'the cluster does not support `Unique(overlap="cancel")` yet, so it has neither submitted nor cancelled a '
+        "task. Upgrade all nodes to tq 0.16.0 or later, and check their log format with `tq cluster status`",
+        detail={"field": "unique.overlap"},
+    )
 
 
 def is_key_mistake(error: BaseException) -> bool:

@@ -1,6 +1,6 @@
 """Stores a submission outside a transaction in the outbox, if sending it directly would reorder or lose tasks.
 
-- A task with an order or debounce key must not overtake a row with the same key.
+- A task with an order key, a debounce key or ``Unique(overlap="cancel")`` must not overtake a row with the same key.
 - The data of an ``on_commit`` callback is already committed, so its task must outlast an outage.
 
 The broker is asked first whenever that is safe, because only its response identifies a duplicate or a conflict.
@@ -30,7 +30,7 @@ from tq.client.operations.outbox import (
 )
 from tq.client.parent_task import WorkflowSpecs, placement_of
 from tq.client.specs import TaskSpec, with_id
-from tq.client.task_records import Debounce
+from tq.client.task_records import Debounce, Unique
 from tq.contrib.django import delivery
 from tq.contrib.django.async_transactions import call_in_autocommit
 from tq.contrib.django.commit_hooks import IS_IN_HOOK
@@ -146,6 +146,8 @@ def _blocking[T](function: Callable[[], T]) -> Effect[T]:
 
 def _list_keys(spec: TaskSpec) -> list[Key]:
     keys = [] if spec.order_key is None else [("order", str(spec.order_key))]
+    if isinstance(spec.unique, Unique) and spec.unique.overlap == "cancel":
+        keys.append(("unique", spec.unique.key))
     return [*keys, ("debounce", str(spec.unique.key))] if isinstance(spec.unique, Debounce) else keys
 
 

@@ -33,7 +33,7 @@ def is_needed(tasks: Collection[Spec], *, has_groups: bool) -> bool:
 def submit_scoped(ctx: ApplyContext, command: SubmitScoped) -> object:
     """Submit for an API key that may access only ``command.queues``, or return a retryable error if the check fails."""
     scope = QueueScope(tuple(command.queues))
-    for position, submitted in parse_valid(command.specs if command.queues else []).items():
+    for position, submitted in parse_valid(command.specs if command.queues else [], ctx.spec_format).items():
         task = ctx.manifests.preview_parsed(submitted, command.specs[position])
         is_old_format = ctx.state_format < replay_only.MANIFESTS_FORMAT
         if submitted.queue == DEFAULT_QUEUE and task.queue not in scope and not is_old_format:

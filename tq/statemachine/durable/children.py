@@ -18,6 +18,7 @@ from tq.statemachine.access.scoped_submit import submit_scoped
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import SignalFromTask, SubmitChildren
 from tq.statemachine.durable import cleanup_record, references, signals
+from tq.statemachine.tasks import superseding
 from tq.statemachine.tasks.transitions import must_load, wake_successors
 
 
@@ -26,10 +27,10 @@ def submit_children(ctx: ApplyContext, command: SubmitChildren) -> object:
     cleanup = cleanup_record.read(ctx.txn, command.parent)
     if cleanup is not None and not must_load(ctx, command.parent).is_unwinding:
         return StaleFence(f"cannot submit a child of task {command.parent.hex()}, because its cleanup has started")
-    response: Any = submit_scoped(ctx, command)
+    response: Any = superseding.check_submitter(ctx, command.specs, command.parent) or submit_scoped(ctx, command)
     if not isinstance(response, TqError):
         task_items, group_items = response if command.groups else (response, [])
-        references.add_submitted(ctx, command.parent, list(_outermost_ids(command, [*task_items, *group_items])))
+        references.add_submitted(ctx, command.parent, list(_outermost_ids(ctx, command, [*task_items, *group_items])))
         # Only the references show whether a child is part of the cleanup for which it has begun to wait.
         created = [item for item in task_items if item and item[SUBMIT_ITEM_OUTCOME] == SubmitOutcome.CREATED]
         wake_successors(ctx, [item[SUBMIT_ITEM_ID] for item in created if item[SUBMIT_ITEM_STATE] == State.SCHEDULED])
@@ -44,12 +45,12 @@ def signal_from_task(ctx: ApplyContext, command: SignalFromTask) -> object:
     return response
 
 
-def _outermost_ids(command: SubmitChildren, items: list[Any]) -> Iterator[bytes]:
+def _outermost_ids(ctx: ApplyContext, command: SubmitChildren, items: list[Any]) -> Iterator[bytes]:
     """Yield the accepted tasks and new groups, except those that a group or a dependent already retains.
 
     For a duplicate, this is the existing task.
     """
-    specs = [None if isinstance(spec, TqError) else spec for spec in parse_each(command.specs)]
+    specs = [None if isinstance(spec, TqError) else spec for spec in parse_each(command.specs, ctx.spec_format)]
     inner = {id for *_, members, steps in command.groups for id in (*members, *steps)}
     inner.update([id for spec in specs if spec is not None for id, _condition in spec.depends_on])
     ids = [None if spec is None else spec.id for spec in specs]

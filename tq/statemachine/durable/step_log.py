@@ -170,6 +170,7 @@ def append_steps(ctx: ApplyContext, command: StepsAppend) -> list[Any] | TqError
     try:
         for item in items:
             if item[STEP_ITEM_UNDO] is not None:
+                parse(item[STEP_ITEM_UNDO], ctx.spec_format)
                 # Build the spec as it would be submitted. A placeholder stands for the ID of the previous compensation.
                 parse(
                     encode_in_format(build_undo(item[STEP_ITEM_UNDO], item[ITEM_ID], _PLACEHOLDER_ID), ctx.state_format)

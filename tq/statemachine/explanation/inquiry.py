@@ -99,6 +99,8 @@ def check_withdrawal(inquiry: Inquiry, item: Task | Group) -> Clause | None:
     if not withdrawals.is_withdrawn(inquiry.txn, item):
         return None
     inquiry.facts["is_withdrawn"] = True
+    if (successor := withdrawals.find_successor(inquiry.txn, item)) is not None:
+        return clause("superseded", id=successor)
     is_part = item.member is not None or records.find_creator(inquiry.txn, item) is not None
     return clause("withdrawn") if is_part else None
 

@@ -18,6 +18,7 @@ from typing import Any, Final
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, PayloadTooLarge, PermissionDenied, SessionLost, TqError, Unsupported
 from tq.model import cbor
+from tq.model.task_spec import parse
 from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts.session_state import Session
@@ -94,6 +95,9 @@ def _introduce(ctx: ApplyContext, digest: bytes, content: bytes, *, is_late: boo
             detail={"field": "manifest", "value": len(content), "bound": limits.MANIFEST_BYTES_MAX},
         )
     version, versions = Version(digest, content), ctx.manifests.versions
+    for task in version.declared.values():
+        if task.options is not None:
+            parse(task.options, ctx.spec_format)  # Replicas of an older release reject an option that they lack.
     if hidden := version.scope.find_hidden(list(version.limits)):
         raise PermissionDenied(f"cannot declare limit {hidden[0]!r}: the worker's API key does not allow that name")
     if digest in versions:

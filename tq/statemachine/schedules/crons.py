@@ -313,7 +313,11 @@ def set_schedule(ctx: ApplyContext, command: CronSet) -> object:
     def apply_change() -> Schedule | TqError:
         check_name("by", command.by, limits.KEY_CHARS_MAX)
         return upsert(
-            ctx, check_name("name", command.name), ScheduleSpec.from_map(command.plan), command.by, is_manual=True
+            ctx,
+            check_name("name", command.name),
+            ScheduleSpec.from_map(command.plan, ctx.spec_format),
+            command.by,
+            is_manual=True,
         )
 
     return _run_once(ctx, command.operation, Op.CRON_SET, apply_change)

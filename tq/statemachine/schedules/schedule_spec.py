@@ -47,13 +47,16 @@ class ScheduleSpec:
     jitter_ms: int = 0
 
     @classmethod
-    def from_map(cls, fields: Mapping[str, Any]) -> ScheduleSpec:
+    def from_map(cls, fields: Mapping[str, Any], format_: int | None = None) -> ScheduleSpec:
         """Validate a map of fields. Raise InvalidRequest, PayloadTooLarge or Unsupported, naming the invalid field."""
         for name, value in fields.items():
             check = _CHECKS.get(name)
             if check is None:
                 raise Unsupported(f"unknown schedule option {name[: limits.NAME_CHARS_MAX]!r}", detail={"field": name})
-            check(name, value)
+            if name == "task":
+                _check_task(name, value, format_)
+            else:
+                check(name, value)
         for name in ("expression", "task"):
             if name not in fields:
                 raise InvalidRequest.of(name, None, "every schedule needs this field")
@@ -123,7 +126,7 @@ def _check_timestamp(name: str, value: object) -> None:
         _integer_check(limits.TIME_MS_MAX)(name, value)
 
 
-def _check_task(name: str, value: object) -> None:
+def _check_task(name: str, value: object, format_: int | None = None) -> None:
     """Validate a schedule's encoded task, which must be suitable for repeated submission."""
     if type(value) is not bytes:
         raise InvalidRequest.of(name, value, "must be an encoded task (bytes)")
@@ -134,7 +137,7 @@ def _check_task(name: str, value: object) -> None:
             "Store large arguments elsewhere and pass a reference to them",
             detail=detail,
         )
-    spec = parse_task(value)
+    spec = parse_task(value, format_)
     if spec.id != NO_ID:
         raise InvalidRequest.of("id", spec.id, "a schedule's task cannot have an ID, because each run gets a new one")
     for field in FORBIDDEN_TASK_OPTIONS:

@@ -9,6 +9,7 @@ them, so a purged task with such a hash matches only a repeat that has the same 
 A task *holds* its unique key until it finishes, or with ``during="pending"`` until it starts. A manual retry does not
 check the key, so it can add a second holder. Keys with ``during="pending"`` never count as shared, because an ordinary
 backoff can give them two holders. A holder that is waiting for a retry takes new arguments (``corrections.py``).
+A submission can also cancel the holder instead (``superseding.py``).
 
 A *timed* unique key is held for a fixed time from the first submission, whatever happens to the task. Its row
 contains the task ID, the expiry time and the task type, which must outlast a purge of the task. Expiry is decided by
@@ -26,7 +27,7 @@ from tq import limits
 from tq.errors import Conflict, NotFound, TqError, to_wire
 from tq.model.declared_options import POLICY, explicit_options, without_explicit
 from tq.model.enums import RUN_HEADER, State, SubmitOutcome
-from tq.model.task_spec import Spec, parse
+from tq.model.task_spec import Spec, as_stored, parse
 from tq.model.trace_headers import as_repeat_of, spec_without_trace
 from tq.statemachine import replay_only, stored_text
 from tq.statemachine.apply_context import ApplyContext
@@ -66,6 +67,7 @@ class Accepted:
         self.created: dict[bytes, tuple[Spec, bytes, State]] = {}  # (spec, encoded spec, initial state) by task ID.
         self.ids_by_idempotency_key: dict[str, bytes] = {}
         self.ids_by_unique_key: dict[str, bytes] = {}
+        self.superseding: set[bytes] = set()  # The submitted IDs that cancel their key's holder (`superseding.py`).
         self.originals: dict[bytes, Spec] = {}  # What to compare instead of a task, by its encoding with all options.
         self.submitted_hashes: dict[bytes, bytes] = {}  # The content hashes of those that were accepted, by ID.
         self.grouping: GroupSubmission | None = None  # Set if the batch also creates or extends groups.
@@ -156,12 +158,11 @@ def _find_by_idempotency_key(txn: ReadTxn, batch: Accepted, key: str | None) -> 
 
 
 def _find_unique_holder(txn: ReadTxn, batch: Accepted, key: str) -> bytes | None:
+    if key in batch.ids_by_unique_key:  # If a stored task has the key too, this one is about to cancel it.
+        return batch.ids_by_unique_key[key]
     prefix = keys.unique_prefix(keys.hash_key(key))
     held = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1)
-    if not held:
-        return batch.ids_by_unique_key.get(key)
-    row_key, _value = held[0]
-    return row_key[keys.UNIQUE_HOLDER_ID]
+    return held[0][0][keys.UNIQUE_HOLDER_ID] if held else None
 
 
 def _repeats(ctx: ApplyContext, batch: Accepted, id: bytes, spec: Spec, raw: bytes) -> bool:
@@ -228,6 +229,7 @@ def find_differences(txn: ReadTxn, id: bytes, spec: Spec, state_format: int) -> 
     if stored is None:
         return []
     existing = parse(stored)._replace(depends_on=read_edges(txn, id), inputs=read_inputs(txn, id))
+    spec = as_stored(spec)
     existing, spec = (as_compared(without_explicit(each), state_format) for each in (existing, spec))
     old_headers, new_headers = dict(existing.headers), dict(spec.headers)
     if old_headers.pop(RUN_HEADER, None) is not None:  # Continuing as new has replaced the submitted payload.

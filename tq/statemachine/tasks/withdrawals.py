@@ -29,12 +29,15 @@ if TYPE_CHECKING:
 _SKIPS_UNWINDING: Final = b"\1"
 
 
-def record(ctx: ApplyContext, item: Task | Group) -> None:
-    """Withdraw an item that is about to be cancelled. One that has finished or is cleaning up cannot be cancelled."""
+def record(ctx: ApplyContext, item: Task | Group, *, successor: bytes = b"") -> None:
+    """Withdraw an item that is about to be cancelled. One that has finished or is cleaning up cannot be cancelled.
+
+    ``successor`` is the ID of the task whose submission cancels it.
+    """
     if ctx.state_format < WITHDRAWALS_FORMAT or item.state in FINAL_STATES:
         return
     if not (isinstance(item, Task) and (item.is_cleaning_up or skips_unwinding(ctx.txn, item))):
-        ctx.txn.put(Table.KEYS, _key(item), b"")
+        ctx.txn.put(Table.KEYS, _key(item), successor or find_successor(ctx.txn, item) or b"")
 
 
 def skip_unwinding(txn: Txn, task: Task) -> None:
@@ -48,6 +51,12 @@ def skips_unwinding(txn: ReadTxn, task: Task) -> bool:
 
 def is_withdrawn(txn: ReadTxn, item: Task | Group) -> bool:
     return txn.get(Table.KEYS, _key(item)) is not None
+
+
+def find_successor(txn: ReadTxn, item: Task | Group) -> bytes | None:
+    """Return the ID of the task whose submission has cancelled this one (``superseding.py``), or None."""
+    row = txn.get(Table.KEYS, _key(item))
+    return row if row and row != _SKIPS_UNWINDING else None
 
 
 def clear(txn: Txn, item: Task | Group) -> None:

@@ -73,9 +73,7 @@ def _preview(ctx: ApplyContext, plan: Plan, command: PlanStore) -> tuple[list[An
         return plan.stored > 0 and plans.resolve(ctx.txn, plan.id, id) is not None
 
     specs, groups = plan_creation.resolve_aliases(ctx, plan, command.specs, command.groups)
-    if (
-        items := submit_parts.find_repeated_items(ctx.txn, plan.workflow, SubmitParts(specs, groups=groups))
-    ) is not None:
+    if (items := submit_parts.find_repeated_items(ctx, plan.workflow, SubmitParts(specs, groups=groups))) is not None:
         return items[: len(specs)], items[len(specs) :], {}
     # A group that an earlier request creates is validated as a new one, under a name that matches no other group.
     groups = [

@@ -133,6 +133,7 @@ _VALIDATORS: Final[dict[str, Validator]] = {
             key=SingleLine(),
             during=Choice("running", "pending"),
             seconds=Number(0.001, limits.UNIQUE_MS_MAX // 1000),
+            overlap=Choice("skip", "cancel"),
         ),
     ),
     "debounce": Record(Debounce, key=SingleLine(), seconds=Number(0.001), at_most=Number(0.001)),

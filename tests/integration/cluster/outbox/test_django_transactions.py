@@ -391,7 +391,9 @@ def test_commit_costs_an_insert_and_a_deletion_per_task(site):
 
 @pytest.mark.parametrize("block", [nullcontext, read_only, partial(transaction.atomic, "other")])
 @pytest.mark.parametrize(
-    "options", [{"order_key": "ключ"}, {"unique": Debounce("ключ", 60)}], ids=["order", "debounce"]
+    "options",
+    [{"order_key": "ключ"}, {"unique": Debounce("ключ", 60)}, {"unique": Unique("ключ", overlap="cancel")}],
+    ids=["order", "debounce", "newest"],
 )
 def test_no_task_overtakes_a_row_with_its_key(site, block, options):
     with site.outage():

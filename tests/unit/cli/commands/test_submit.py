@@ -10,7 +10,7 @@ import pytest
 
 from tests.unit.cli.fake import FACTS, ID, NOW, RAW_ID, FakeClient, make_task, run
 from tq.client.models import Explanation, Page, Submitted, WorkerInfo
-from tq.client.specs import After, Retry
+from tq.client.specs import After, Retry, Unique
 from tq.errors import (
     ERRORS,
     BatchRefused,
@@ -36,6 +36,20 @@ def test_submit_prints_only_the_id() -> None:
     assert (name, args) == ("submit", ("echo", b"hello"))
     assert fields == {"queue": "default", "tags": [], "headers": {}}
     assert client.connection == ("b:1", 5.0)
+
+
+def test_overlap_sets_the_policy_of_the_unique_key() -> None:
+    client = FakeClient()
+    assert run(client, "submit", "-t", "echo", "--unique", "k", "--overlap", "cancel").exit_code == 0
+    assert client.requests[-1][2]["unique"] == Unique("k", overlap="cancel")
+
+
+@pytest.mark.parametrize("options", [["--overlap", "cancel"], ["--unique", "k", "--overlap", "replace"]])
+def test_invalid_overlap_submits_nothing(options: list[str]) -> None:
+    client = FakeClient()
+    result = run(client, "submit", "-t", "echo", *options)
+    assert (result.exit_code, client.requests) == (2, [])
+    assert "--overlap" in result.stderr
 
 
 def test_all_options_are_passed_to_the_client() -> None:
