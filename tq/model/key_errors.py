@@ -10,8 +10,11 @@ KEY_MISTAKE = "is_key_mistake"
 
 
 def is_key_conflict(error: BaseException) -> bool:
-    """Return whether the holder of a submission's unique key cannot do its work. The submission repeats nothing."""
-    return isinstance(error, Conflict) and error.detail.get("field") == "unique"
+    """Return whether the cluster cannot honour a submission's unique key at present. The submission repeats nothing.
+
+    Either the key's holder cannot do its work or be cancelled, or the cluster is too old for the key's policy.
+    """
+    return isinstance(error, (Conflict, Unsupported)) and error.detail.get("field") == "unique"
 
 
 def explain_unsupported_policy(error: TqError) -> TqError:
@@ -20,8 +23,8 @@ def explain_unsupported_policy(error: TqError) -> TqError:
         return error
     return Unsupported(
         'the cluster does not support `Unique(overlap="cancel")` yet, so it has neither submitted nor cancelled a '
-        "task. Upgrade all nodes to tq 0.16.0 or later, and check their log format with `tq cluster status`",
-        detail={"field": "unique.overlap"},
+        "task. Upgrade all nodes to tq 0.16.0 or later, and check them with `tq cluster-status`",
+        detail={"field": "unique"},
     )
 
 

@@ -164,4 +164,10 @@ def test_format_14_is_reported_before_any_effect(monkeypatch):
             client.submit("sync", unique=NEWEST)
         with pytest.raises(Unsupported, match="Upgrade all nodes"):
             client.set_cron("nightly", "0 0 * * *", "sync", unique=NEWEST)
-        assert client.get(holder.id).state == "pending"
+        app = App()
+        child = app.task(name="child", unique=lambda: NEWEST)(lambda: None)
+        parent = app.durable_task(name="parent")(lambda: child.submit().id)
+        broker.run(app)
+        paused = parent.submit()
+        broker.advance(10)
+        assert (paused.status().reason, client.get(holder.id).state) == ("diverged", "pending")

@@ -48,7 +48,7 @@ BAD_OPTIONS: list[tuple[dict[Any, Any], str]] = [
     ({8: ["k"]}, "unique"),
     ({8: ["", 0]}, "unique.key"),
     ({8: ["k" * 257, 0]}, "unique.key"),
-    ({8: ["k", 2]}, "unique.during"),
+    ({8: ["k", 3]}, "unique.during"),
     ({8: ["k", True]}, "unique.during"),
     ({8: [1, 0]}, "unique.key"),
     ({9: ""}, "idempotency_key"),
