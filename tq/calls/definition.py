@@ -26,6 +26,7 @@ from tq.util.event_loop import is_async_callable
 from tq.util.libraries import find_message_format
 from tq.util.running_task import may_be_replayed
 from tq.verdicts import Fatal
+lazy from tq.serialization.type_hashes import hash_result_type
 
 
 class BadArguments(Fatal):
@@ -136,6 +137,11 @@ class Definition:
     def result_hint(self) -> Any:
         """The type of the task's result."""
         return self._hints[1]
+
+    @property
+    def result_hash(self) -> str:
+        """A hash of the structure of the result type."""
+        return hash_result_type(self.name, self.result_hint)
 
     @cached_property
     def result_iterable_type(self) -> type | None:

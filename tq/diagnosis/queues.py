@@ -36,6 +36,7 @@ def check_queues(
 ) -> Iterator[Finding | None]:
     """Yield the findings of all queues, and None after each queue. ``workers`` is None if they are unknown."""
     workers_by_queue = group_by_queue(workers or ())
+    fallbacks = list_fallbacks(workers)
     unserved: list[tuple[QueueInfo, Finding]] = []  # Collected only if no worker is connected at all.
     behind: list[tuple[QueueInfo, Finding]] = []
     busy_names: set[str] = set()
@@ -43,7 +44,7 @@ def check_queues(
         if queue.pending_total > queue.blocked and queue.settings.paused is None:
             busy_names.add(queue.name)
         own_workers = None if workers is None else workers_by_queue.get(queue.name, ())
-        for finding in check_queue(queue, own_workers, is_embedded=is_embedded):
+        for finding in check_queue(queue, own_workers, fallbacks, is_embedded=is_embedded):
             if finding.rule is rules.UNSERVED_QUEUE and not workers:
                 unserved.append((queue, finding))
             elif finding.rule is rules.BACKLOG:
@@ -64,14 +65,19 @@ def check_queues(
 
 
 def check_queue(
-    queue: QueueInfo, workers: Sequence[WorkerInfo] | None, *, is_embedded: bool = False
+    queue: QueueInfo,
+    workers: Sequence[WorkerInfo] | None,
+    fallbacks: Iterable[WorkerInfo] = (),
+    *,
+    is_embedded: bool = False,
 ) -> Iterator[Finding]:
     """Yield a queue's findings. ``workers`` are this queue's workers, or None if they are unknown."""
     if queue.name == NOTICE_QUEUE:  # Workers do not list it, and its notices expire if their own queue has no worker.
         return
     name, settings = queue.name, queue.settings
     if queue.diverged:
-        yield from _check_pauses(queue, is_embedded=is_embedded)
+        names = [worker.name for worker in fallbacks if name in worker.queues]
+        yield from _check_pauses(queue, names, is_embedded=is_embedded)
     yield from _check_failing_steps(queue)
     for group in queue.more.get("bugs", []):
         yield rules.RETRIED_BUG.find(
@@ -145,14 +151,22 @@ def _check_limited(queue: QueueInfo) -> Iterator[Finding]:
         yield rules.LIMITED.find(name, count=queue.blocked, age=age_s, example=id)
 
 
-def _check_pauses(queue: QueueInfo, *, is_embedded: bool) -> Iterator[Finding]:
-    """Yield a finding for each error that has paused durable tasks, and one for the queue's other paused tasks."""
+def _check_pauses(queue: QueueInfo, fallback_names: list[str], *, is_embedded: bool) -> Iterator[Finding]:
+    """Yield a finding for each error and each fallback worker's mismatch, and one for the other paused tasks."""
     groups: list[ErrorGroupView] = queue.more.get("error_pauses", [])
     for group in groups:
         yield rules.ERROR_PAUSE.find(queue.name, **group)
-    if (count := queue.diverged - sum(group["count"] for group in groups)) > 0:
-        # The broker examines a limited number of tasks, so errors may have paused the others too.
-        yield (rules.MORE_PAUSES if groups else rules.DIVERGED).find(queue.name, count=count, is_embedded=is_embedded)
+    mismatches = [group for group in queue.more.get("fallback_pauses", []) if group["name"] in fallback_names]
+    for group in mismatches:
+        yield rules.FALLBACK_PAUSE.find(queue.name, **group)
+    if (count := queue.diverged - sum(group["count"] for group in (*groups, *mismatches))) <= 0:
+        return
+    if groups or mismatches:  # The broker examines a limited number of tasks, so the others may have these causes too.
+        yield rules.MORE_PAUSES.find(queue.name, count=count, is_embedded=is_embedded)
+    elif fallback_names:
+        yield rules.PAUSED_DESPITE_FALLBACK.find(queue.name, count=count, name=fallback_names[0])
+    else:
+        yield rules.DIVERGED.find(queue.name, count=count, is_embedded=is_embedded)
 
 
 def _check_failing_steps(queue: QueueInfo) -> Iterator[Finding]:
@@ -196,6 +210,10 @@ def group_by_queue(workers: Iterable[WorkerInfo]) -> dict[str, list[WorkerInfo]]
         for name in () if worker.more.get("fallback") else worker.queues:
             by_queue.setdefault(name, []).append(worker)
     return by_queue
+
+
+def list_fallbacks(workers: Iterable[WorkerInfo] | None) -> list[WorkerInfo]:
+    return [worker for worker in workers or () if worker.more.get("fallback")]
 
 
 def are_embedded(workers: Sequence[WorkerInfo] | None) -> bool:

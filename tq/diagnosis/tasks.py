@@ -158,7 +158,13 @@ def suggest_next_steps(
         return list(map(str, _suggest_for_group(facts)))
     if divergence := facts.get("divergence"):
         fields = {**facts, **divergence, "has_choice": len(divergence["held"]) > 1}
-        return [str(advise(f"pause.{code}", fields)) for code in _choose_resolutions(divergence)]
+        codes = _choose_resolutions(divergence)
+        if (running := facts.get("fallback_workers")) and "fallback" in codes:
+            worker, mismatch = facts.get("fallback_mismatch") or (running[0], "")
+            fields |= {"worker": worker, "mismatch": mismatch}
+            codes.remove("fallback")
+            codes[:0] = ["fallback_failed", "fallback_running"] if mismatch else ["fallback_running"]
+        return [str(advise(f"pause.{code}", fields)) for code in codes]
     trace = [advise("traceback", facts)] if any(row["error"] for row in facts.get("history", [])) else []
     fixes = suggest_fixes(facts, workers, is_embedded=is_embedded)
     if facts["state"] in FINAL_STATE_NAMES:

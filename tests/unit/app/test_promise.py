@@ -87,6 +87,8 @@ def test_early_value_of_the_wrong_type_can_be_replaced(broker: MemoryBroker) -> 
     broker.worker(app)
     once = waits_for_the_carrier.options(retry=Retry(max_attempts=1))
     handle, id = once.submit("order-4"), delivered.handle(key="order-4").id
+    broker.advance(5)
+    broker.client.resolve(handle.id, "skip")
     with pytest.raises(TaskFailed, match=f"`tq purge {id}`"):
         handle.result()
     broker.client.purge(id)

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -322,7 +323,7 @@ def test_replay_fails_until_a_signal_with_an_old_model_is_received(cluster: Clus
 
 
 @pytest.mark.parametrize("case", ["skipped", "name shared with another type", "undeclared name"])
-def test_replay_accepts_a_signal_that_pauses_no_task(cluster: Cluster, case: str) -> None:
+def test_replay_accepts_only_a_signal_that_is_known_to_pause_no_task(cluster: Cluster, case: str) -> None:
     release = Release("old", cluster.effects)
     _signal, collect = await_signals(release, PricedOrder, invalid="skip" if case == "skipped" else "pause")
     _other = release.app.signal("order" if case == "name shared with another type" else "other", Order)
@@ -330,7 +331,34 @@ def test_replay_accepts_a_signal_that_pauses_no_task(cluster: Cluster, case: str
     name = "unknown" if case == "undeclared name" else "order"
     cluster.broker.client.signal(collect.submit().id, name, b'{"number": 1}', content_type=JSON)
     cluster.broker.advance(60)
-    assert cluster.replay(release) == (0, True)
+    assert cluster.replay(release) == ((1, False) if case == "undeclared name" else (0, True))
+
+
+def test_replay_checks_a_queue_that_a_submission_has_chosen(cluster: Cluster) -> None:
+    old, new = Release("old", cluster.effects), Release("new", cluster.effects, PricedOrder)
+    mail, _mail = old.task("mail"), new.task("mail")
+    cluster.broker.run(old.app)
+    mail.options(queue="night").submit(old.order)
+    assert (cluster.replay(old), cluster.replay(new)) == ((0, False), (1, False))
+
+
+def test_replay_summarizes_each_mismatch_and_names_the_outgoing_release(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, new = Release("old", cluster.effects), Release("new", cluster.effects)
+    sell, check = old.saga(), new.step("check")
+    new.app.durable_task(name="sell")(new.typed(lambda order: check(order)))
+    cluster.broker.run(old.app)
+    cluster.broker.run(new.app, fallback=True)
+    ids = [sell.submit(Order(number)).id for number in range(6)]
+    cluster.broker.advance(5)
+    monkeypatch.setitem(sys.modules, "release", SimpleNamespace(__name__="release", app=new.app))
+    replay = partial(run, nullcontext(cluster.broker.client), "replay", "release", "--call-timeout", "20ms")
+    result = replay()
+    assert (result.stdout.count("diverges"), result.stdout.count("held:")) == (1, 1)
+    assert "and 5 more tasks" in result.stdout
+    assert "outgoing release" in result.stderr.splitlines()[-1]
+    assert replay(*ids[:2]).stdout.count("diverges") == 2
 
 
 @pytest.mark.parametrize(("version", "has_option"), [("0.14.0", False), ("0.15.0", True)])

@@ -134,14 +134,14 @@ def ask_again() -> int:
         return answer.task(key="second").result()
 
 
-def test_result_of_the_wrong_type_raises_after_five_minutes(broker: MemoryBroker) -> None:
+def test_result_of_the_wrong_type_raises_only_when_it_is_skipped(broker: MemoryBroker) -> None:
     sender = App(codec=codec)
     broker.use(sender)
     sender.promise(answer.name, str).complete("first", "seven")
     handle = ask_again.submit()
-    broker.advance(290)
+    broker.advance(890)
     assert (handle.status().reason, calls) == ("diverged", [])
-    broker.advance(600)
+    broker.client.resolve(handle.id, "skip")
     answer.complete("second", 7)
     assert (handle.result(timeout=60), calls) == (7, ["ask again"])
 

@@ -144,7 +144,6 @@ class History:
         self.run_permissions: dict[int, StepRecord] = {}
         # The row numbers of the notes about undecodable values and errors that have paused the task, by their key.
         self.unreadable_notes: dict[bytes, int] = {}
-        self.unreadable_since_ms: dict[bytes, int] = {}  # The log times of those notes.
         # The `undo_key` of each compensation that a step has registered, oldest first, by the step's key.
         self.undo_keys: dict[bytes, list[bytes]] = {}
         # The keys of the steps whose result was withdrawn because it made an attempt fail (`step_call.py`).
@@ -214,7 +213,6 @@ class History:
                     self.value_rows[step.second_key or step.key] = number
                 if step.is_unreadable:
                     self.unreadable_notes[step.key] = number
-                    self.unreadable_since_ms[step.key] = time_ms
                 if step.paused_step:
                     self.paused_steps[step.paused_step] = step
             # An operator's decision about how the paused task continues.

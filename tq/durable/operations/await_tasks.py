@@ -28,7 +28,7 @@ from tq.durable.operations.fingerprints import fingerprint_nodes
 from tq.durable.operations.interfaces import AnyWorkflow, HandleInterface
 from tq.durable.operations.keys import digest
 from tq.durable.operations.operation import DurableOperation
-from tq.durable.operations.pauses import StepFailed, has_mismatch_expired, pause_unless_skipped
+from tq.durable.operations.pauses import StepFailed, pause_unless_skipped
 from tq.durable.operations.refused_waits import context_for_task_wait
 from tq.durable.operations.submit_records import retrying_children
 from tq.durable.operations.submits import (
@@ -367,7 +367,6 @@ def _read_result(
 ) -> Effects[Any]:
     """Return a finished task's result or raise its error. A durable caller pauses if the result cannot be decoded.
 
-    The pause for a result of the wrong type is limited, unless an earlier run has already continued with that result.
     While the result is decoded, ``now()`` returns ``at_ms``, or else the current time.
     """
     step_log = operation.step_log
@@ -382,8 +381,7 @@ def _read_result(
         # The handle raises a codec's `InvalidRequest` as the cause of its own.
         is_mismatch = isinstance(error, TqError) and isinstance(error.__cause__, InvalidRequest)
         key = digest(b"result of\0", operation.key)
-        is_given_up = is_mismatch and not operation.has_ended and has_mismatch_expired(step_log, key)
-        if (is_mismatch or not isinstance(error, TqError)) and not is_given_up:
+        if is_mismatch or not isinstance(error, TqError):
             pause_unless_skipped(step_log, key, operation.name, error)
         raise
 

@@ -15,7 +15,6 @@ from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from tq import limits
 from tq.attempt.logger import warn
 from tq.attempt.outcomes import error_message, format_traceback
 from tq.attempt.programming_errors import is_programming_error, is_wrong_call
@@ -187,9 +186,7 @@ def _has_accepted_arguments() -> bool:
 #
 # A worker cannot tell a bad value from one that newer code has sent, or from an outage of a service that its codec
 # needs. Discarding the value could lose it, and raising an error could send the function down a path that no other
-# worker takes. A pause changes nothing, is tried again automatically, and is visible to operators. An awaited result of
-# the wrong type is the exception: no deploy may ever accept it, so its error is raised after a while, for the code to
-# handle.
+# worker takes. A pause changes nothing, is tried again automatically, and is visible to operators.
 #
 # A pause must refer to a row of the history, so the first pause for a value appends a note. Resolving the pause with
 # ``skip`` marks that note, which gives up the value and leaves the rows of the waiting call as they are.
@@ -203,12 +200,6 @@ def pause_unless_skipped(step_log: StepLog, key: bytes, name: str, error: Except
     history = step_log.history
     if history.unreadable_notes.get(key) not in history.skipped_rows:
         _pause(step_log, Cause.UNREADABLE_INPUT, key, name, error)
-
-
-def has_mismatch_expired(step_log: StepLog, key: bytes) -> bool:
-    """Return whether the task has waited long enough for a worker whose code accepts the type of the value ``key``."""
-    since_ms = step_log.history.unreadable_since_ms.get(key)
-    return since_ms is not None and step_log.log_ms - since_ms >= limits.MISMATCH_TIMEOUT_MS
 
 
 def pause_at_stored_outcome(step_log: StepLog, key: bytes, name: str, error: Exception) -> NoReturn:

@@ -11,11 +11,14 @@ exception. A fallback worker claims only these tasks:
   withdrawn if a deploy has moved it out of all the fallback worker's queues.
 
 Two fallback workers can run different releases. A task that one of them cannot replay therefore gets a *route*, which
-leads to the next one in the order of the session IDs. Beyond ``ROUTES`` workers, several share a route.
+leads to the next one in the order of the session IDs. Beyond ``ROUTES`` workers, several share a route:
+those that return the same type for the task, unless they all do. A route can then lead a child to the release whose
+result its parent can read (``durable/result_types.py``).
 
 A deploy that keeps no type at all looks like an outage of an app that shares its queue with another app. A fallback
 worker then takes only the tasks that continue earlier work: those with steps, and those with inputs, which include all
-compensations. It therefore starts no new work that the current code might run.
+compensations. It therefore starts no new work that the current code might run. The same applies to the types of a pool
+whose queues no other code serves, because that pool may only be restarting.
 
 A fallback session has no manifest, schedules, hooks or batch rules, and only offers its limits
 (``limits/limit_changes.py``). It therefore neither changes nor retires a declaration.
@@ -41,6 +44,7 @@ from tq.statemachine.attempts.feature_queues import (
 from tq.statemachine.attempts.ready_index import ReadyIndex
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.limits.gated_lanes import LaneIndex
+from tq.statemachine.log_formats import ROLLBACKS_FORMAT
 from tq.statemachine.manifests.manifest_index import ManifestIndex
 from tq.statemachine.queues.interning import NameTable
 
@@ -54,13 +58,15 @@ class FallbackWorker:
 
     Attributes:
         withdrawn: The types that the current code lacks, or has moved out of these queues.
-        maybe_withdrawn: The types that only a deploy that kept no type can have removed.
+        maybe_withdrawn: The types whose removal looks like an outage.
+        result_hashes: The hash of each type's result type, if the worker has declared them.
     """
 
     types: frozenset[str]
     queues: frozenset[str]
     withdrawn: frozenset[str]
     maybe_withdrawn: frozenset[str]
+    result_hashes: Mapping[str, str]
 
     def serves(self, queue: str, type_: str) -> bool:
         return queue in self.queues and type_ in self.types
@@ -95,6 +101,24 @@ class FallbackIndex:
         """Return the fallback sessions that have this queue and task type, in the order that defines their routes."""
         return sorted([id for id, worker in self.workers.items() if worker.serves(queue, type_)])
 
+    def _list_routes(self, queue: str, type_: str) -> list[list[bytes]]:
+        """Return the fallback sessions of each route, beginning with route 1."""
+        serving = self.list_serving(queue, type_)
+        by_result: dict[str | None, list[bytes]] = {}
+        for id in serving if len(serving) > ROUTES else ():
+            by_result.setdefault(self.workers[id].result_hashes.get(type_), []).append(id)
+        units = list(by_result.values()) if len(by_result) > 1 else [[id] for id in serving]
+        return [list(chain(*units[start::ROUTES])) for start in range(min(len(units), ROUTES))]
+
+    def find_result_route(self, session: Session, queue: str, type_: str, expected: str) -> int | None:
+        """Return the route to a worker that has the hash ``expected``, if it returns another type than ``session``."""
+        own = session.result_hashes.get(type_)
+        for route, ids in enumerate(self._list_routes(queue, type_) if own else (), 1):
+            for hashes in () if session.id in ids else [self.workers[id].result_hashes for id in ids]:
+                if expected in hashes.values() and hashes.get(type_) != own:
+                    return route
+        return None
+
     def choose_route(self, session: bytes, queue: str, type_: str, handovers: int) -> int | None:
         """Return the route of a task that a session could not replay, or None if no fallback worker is left to try."""
         serving = self.list_serving(queue, type_)
@@ -102,7 +126,8 @@ class FallbackIndex:
             return 0 if serving and handovers < HANDOVERS_MAX else None
         if max(1, handovers) >= min(len(serving), HANDOVERS_MAX):
             return None
-        return (serving.index(session) + 1) % min(len(serving), ROUTES) + 1
+        routes = self._list_routes(queue, type_)
+        return next(route for route, ids in enumerate(routes, 1) if session in ids) % len(routes) + 1
 
     def may_claim(self, session: bytes, queue: str, type_: str, lane: int) -> bool:
         """Return whether a session that has a lane's type and features may claim from it."""
@@ -110,8 +135,8 @@ class FallbackIndex:
         if worker is None:
             return not (lane & HANDED_OVER and self.list_serving(queue, type_))
         if route := route_of(lane):
-            serving = self.list_serving(queue, type_)
-            return session in serving[(route - 1) % (len(serving) or 1) :: ROUTES]
+            routes = self._list_routes(queue, type_)
+            return bool(routes) and session in routes[(route - 1) % len(routes)]
         if lane & HANDED_OVER or type_ in worker.withdrawn:
             return True
         return bool(lane & (NEEDS_STEPS | NEEDS_INPUTS)) and type_ in worker.maybe_withdrawn
@@ -159,11 +184,16 @@ def _describe(
         for type_, task in version.declared.items()
         if task.queue in served_queues
     }
+    if state_format >= ROLLBACKS_FORMAT:
+        taken_over = served_queues.union(*[version.home for version in current])
+        absent_pools = [version for version in versions if version not in current and not version.yields_to(taken_over)]
+        uncertain = withdrawn.intersection([type_ for version in absent_pools for type_ in version.tasks])
+        withdrawn, maybe_withdrawn = withdrawn - uncertain, maybe_withdrawn | uncertain
     queues = frozenset(session.queues)
     # A claim uses one set of lanes for all its queues, so a type that remains in one of them has not moved.
     served_here = set[str]().union(*[other.types for other in regular if not queues.isdisjoint(other.queues)])
     moved = {type_ for type_ in types - served_here if _has_left(type_, queues, manifests)}
-    return FallbackWorker(types, queues, withdrawn | moved, frozenset(maybe_withdrawn))
+    return FallbackWorker(types, queues, withdrawn | moved, frozenset(maybe_withdrawn), session.result_hashes)
 
 
 def _has_left(type_: str, queues: frozenset[str], manifests: ManifestIndex) -> bool:

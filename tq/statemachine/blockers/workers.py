@@ -62,6 +62,10 @@ class Workers:
         """Return whether the tasks of an ordinary lane go to a fallback worker."""
         return self._fallbacks is not None and self._fallbacks.is_reserved(queue, type_, lane)
 
+    def list_fallbacks(self, queue: str, type_: str) -> list[str]:
+        """Return the names of the fallback workers that have this queue and task type."""
+        return sorted([session.name for session in _read_sessions(self._txn, queue, type_) if session.is_fallback])
+
     def lack_type(self, queue: str, type_: str, scope: QueueScope) -> bool:
         """Return whether workers of the queues in ``scope`` are connected, but none runs this type from this queue."""
         if any(_read_sessions(self._txn, queue, type_)):

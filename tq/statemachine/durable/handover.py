@@ -22,7 +22,7 @@ from tq.model.reports import FailureBody
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import Timer
-from tq.statemachine.durable import pause_record, step_log
+from tq.statemachine.durable import pause_record, result_types, step_log
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import must_load, to_suspended
 from tq.statemachine.workflows.dependencies import resume
@@ -32,6 +32,7 @@ from tq.store.tables import Table
 
 def hand_over(ctx: ApplyContext, task: Task, outcome: Outcome = Outcome.PAUSE) -> bool:
     """Make a running task pending for another release, without counting its attempt. Return False if none is left."""
+    result_types.on_mismatch(ctx, task)
     header = step_log.read_header(ctx.txn, task)
     route = ctx.fallbacks.choose_route(task.session, *_names_of(ctx, task), header.handovers)
     if route is not None:

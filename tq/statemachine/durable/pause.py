@@ -38,7 +38,7 @@ from tq.statemachine.attempts.feature_queues import NEEDS_STEPS
 from tq.statemachine.commands import Op, Resolve, Timer
 from tq.statemachine.durable import handover, pause_record, step_log
 from tq.statemachine.durable.pause_record import Pause
-from tq.statemachine.log_formats import BUG_PAUSE_FORMAT
+from tq.statemachine.log_formats import BUG_PAUSE_FORMAT, ROLLBACKS_FORMAT
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import retry_purge
 from tq.statemachine.tasks.cancel import task_not_found
@@ -79,6 +79,8 @@ def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
         pause = Pause(task.fence, tries=previous.tries + 1, since_ms=previous.since_ms, body=body)
     if ctx.state_format >= BUG_PAUSE_FORMAT and _is_bug(ctx, task, pause.divergence):
         pause = pause._replace(workers=_hash_workers(ctx, *_lane_of(ctx, task)))
+    if ctx.state_format >= ROLLBACKS_FORMAT and task.session in ctx.fallbacks.workers and divergence.is_mismatch:
+        pause = pause._replace(fallback=(ctx.sessions[task.session].name, list(divergence)))
     pause_record.write(ctx, task, pause)
     task.attempt -= 1
     task.crashes = 0  # This run ended without a crash.

@@ -27,6 +27,7 @@ class Pause(NamedTuple):
         body: The body of the PAUSE outcome.
         deferred: ``[action, call, by, allow_repeat]`` of a resolution that arrived while a try was running, or None.
         workers: If a bug has paused the task, a hash of the worker sessions that could run it at that time.
+        fallback: The name of the fallback worker that has tried the task last, and the body of its PAUSE outcome.
     """
 
     fence: int
@@ -35,11 +36,16 @@ class Pause(NamedTuple):
     body: list[Any]
     deferred: list[Any] | None = None
     workers: bytes | None = None
+    fallback: tuple[str, list[Any]] | None = None
 
     @property
     def divergence(self) -> Divergence:
         """Where the code stopped matching the step history, decoded from the worker's report (``body``)."""
         return Divergence(*self.body)
+
+    def describe_fallback(self) -> tuple[str, str] | None:
+        """Return the name of the fallback worker that could not continue the task, and the reason."""
+        return self.fallback and (self.fallback[0], Divergence(*self.fallback[1]).describe())
 
 
 def is_paused(task: Task) -> bool:
@@ -59,7 +65,8 @@ def write(ctx: ApplyContext, task: Task, pause: Pause) -> None:
     """Store why a task is paused. Unless it already had such a record, increase its queue's count of paused tasks."""
     if ctx.txn.get(Table.KEYS, keys.pause(task.id)) is None:
         ctx.counts.add(keys.count_paused(task.queue), 1)
-    ctx.txn.put(Table.KEYS, keys.pause(task.id), cbor.dumps(list(pause[:-1] if pause.workers is None else pause)))
+    omitted = 0 if pause.fallback is not None else 1 if pause.workers is not None else 2
+    ctx.txn.put(Table.KEYS, keys.pause(task.id), cbor.dumps(list(pause[: len(pause) - omitted])))
 
 
 def clear(ctx: ApplyContext, task: Task) -> None:

@@ -103,6 +103,8 @@ def _explain_task(inquiry: Inquiry, task: Task) -> _Clauses:
         yield _check_replayed_error(inquiry, task)
     yield _check_repeats(inquiry, task)
     yield check_withdrawal(inquiry, task)
+    if "divergence" in facts:
+        _check_fallbacks(inquiry, task)
     if state is not State.WAITING and "divergence" in facts:
         yield clause("paused_earlier", message=facts["divergence"]["message"])
     if state in queue_settings.LENGTH_STATES:
@@ -157,6 +159,16 @@ def _check_state(inquiry: Inquiry, task: Task) -> _Clauses:
 
 
 # ---- Unfinished tasks ----
+
+
+def _check_fallbacks(inquiry: Inquiry, task: Task) -> None:
+    """Add the fallback workers that serve a paused task to the facts, and why one of them could not continue it."""
+    facts, workers = inquiry.facts, inquiry.workers
+    if workers is not None and (names := workers.list_fallbacks(facts["queue"], facts["type"])):
+        facts["fallback_workers"] = names[:LISTED_MAX]
+        pause = pause_record.read(inquiry.txn, task.id)
+        if pause is not None and (mismatch := pause.describe_fallback()) is not None and mismatch[0] in names:
+            facts["fallback_mismatch"] = list(mismatch)
 
 
 def _check_waiting(inquiry: Inquiry, task: Task) -> _Clauses:

@@ -58,14 +58,16 @@ READS_PER_PAGE: Final = 100
 
 def scan_findings(txn: ReadTxn, now_ms: int, findings: Findings, workers: Workers | None = None) -> Iterator[None]:
     """Add the findings of each queue that has any to ``findings``. ``now_ms`` is the log time."""
-    pauses, steps = _ErrorGroups(), _ErrorGroups()
+    pauses, fallback_pauses, steps = _ErrorGroups(), _ErrorGroups(), _ErrorGroups()
     # A paused task also has a timer or a lease, and a task can change its state between two pages.
     for count, id in enumerate(dict.fromkeys(_iter_candidates(txn)), 1):
-        _check_task(txn, id, pauses, steps)
+        _check_task(txn, id, pauses, fallback_pauses, steps)
         if count % TASKS_PER_PAGE == 0:
             yield
     for queue, groups in pauses.largest():
         findings.setdefault(queue, {})["error_pauses"] = groups
+    for queue, groups in fallback_pauses.largest():
+        findings.setdefault(queue, {})["fallback_pauses"] = groups
     for queue, groups in steps.largest():
         findings.setdefault(queue, {})["failing_steps"] = groups
     yield from _scan_bugs(txn, findings)
@@ -121,7 +123,9 @@ def _iter_candidates(txn: ReadTxn) -> Iterator[bytes]:
     return chain.from_iterable(islice(ids, TASKS_MAX) for ids in (paused, running, suspended))
 
 
-def _check_task(txn: ReadTxn, id: bytes, pauses: _ErrorGroups, steps: _ErrorGroups) -> None:
+def _check_task(
+    txn: ReadTxn, id: bytes, pauses: _ErrorGroups, fallback_pauses: _ErrorGroups, steps: _ErrorGroups
+) -> None:
     raw = txn.get(Table.TASKS, id)
     if raw is None or not t.flags_of(raw) & t.HAS_CHECKPOINT_OR_STEPS:
         return
@@ -129,6 +133,8 @@ def _check_task(txn: ReadTxn, id: bytes, pauses: _ErrorGroups, steps: _ErrorGrou
     if pause is not None:
         if (divergence := pause.divergence).cause == Cause.ERROR:
             pauses.add(txn, task, divergence.recorded, without_message(divergence.detail), pause.tries, pause.since_ms)
+        elif (mismatch := pause.describe_fallback()) is not None:
+            fallback_pauses.add(txn, task, *mismatch, pause.tries, pause.since_ms)
         return
     step = find_failing_step(txn, task, SCAN_RECORDS_MAX, SCAN_BYTES_MAX)
     # The broker stores records without validating them.

@@ -15,7 +15,7 @@ from tq.diagnosis.failures import count_rollbacks
 from tq.diagnosis.findings import Problem, rank_problems
 from tq.diagnosis.inspection import list_problems
 from tq.diagnosis.nodes import assess_health, format_headline, is_embedded_queue, list_newcomers
-from tq.diagnosis.queues import are_embedded, check_queue, group_by_queue
+from tq.diagnosis.queues import are_embedded, check_queue, group_by_queue, list_fallbacks
 from tq.model.status import ClusterStatus
 from tq.web.api import crons, queues
 from tq.web.overview import LEADER_TIMEOUT_S, Overview, fetch_or_none, fetch_overview, gather
@@ -127,7 +127,7 @@ async def show_queue(page: PageRequest) -> Response:
         defaults=_get_queue_defaults(status),
         limit_fields=queue_form.LIMIT_FIELDS,
         duration_fields=queue_form.DURATION_FIELDS,
-        problems=rank_problems(check_queue(queue, own_workers, is_embedded=is_embedded)),
+        problems=rank_problems(check_queue(queue, own_workers, list_fallbacks(workers), is_embedded=is_embedded)),
         rollbacks=await _fetch_rollbacks(page, [queue]),
         run_times=() if history is None else history.run_times,
     )
