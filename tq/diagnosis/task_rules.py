@@ -404,6 +404,10 @@ ADVICE: Final = {
         "if a deploy or a rollback has caused this, start a worker of the outgoing release with `tq worker MODULE "
         "--fallback`. The task then finishes on that release"
     ),
+    "pause.fallback_failed": Remedy("the fallback worker {worker} could not continue the task: {mismatch}"),
+    "pause.fallback_running": Remedy(
+        "check the log of the fallback worker {worker}. It can only help if it runs the release that began the task"
+    ),
     "pause.error": Remedy(f"the worker's log has the error's traceback. Deploy a fix. The task {_CONTINUES}"),
     "pause.give_up": Remedy("to give up and run the compensations, use `tq cancel {id}`"),
     "pause.changed_value": Remedy(f"deploy that change. The task {_CONTINUES}"),

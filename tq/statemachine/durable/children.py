@@ -17,7 +17,7 @@ from tq.model.task_spec import parse_each
 from tq.statemachine.access.scoped_submit import submit_scoped
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import SignalFromTask, SubmitChildren
-from tq.statemachine.durable import cleanup_record, references, signals
+from tq.statemachine.durable import cleanup_record, references, result_types, signals
 from tq.statemachine.tasks import superseding
 from tq.statemachine.tasks.transitions import must_load, wake_successors
 
@@ -31,6 +31,7 @@ def submit_children(ctx: ApplyContext, command: SubmitChildren) -> object:
     if not isinstance(response, TqError):
         task_items, group_items = response if command.groups else (response, [])
         references.add_submitted(ctx, command.parent, list(_outermost_ids(ctx, command, [*task_items, *group_items])))
+        result_types.expect(ctx, command.parent, command.specs, task_items)
         # Only the references show whether a child is part of the cleanup for which it has begun to wait.
         created = [item for item in task_items if item and item[SUBMIT_ITEM_OUTCOME] == SubmitOutcome.CREATED]
         wake_successors(ctx, [item[SUBMIT_ITEM_ID] for item in created if item[SUBMIT_ITEM_STATE] == State.SCHEDULED])
