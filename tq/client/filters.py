@@ -7,12 +7,14 @@ from typing import Any, Literal, TypedDict
 
 from tq import limits
 from tq.client.ids import to_text
-from tq.client.validation import Moment, absolute_ms, check_label, check_text, check_texts, to_bounded_milli
+from tq.client.validation import Moment, absolute_ms, check_key, check_label, check_text, check_texts, to_bounded_milli
 from tq.errors import InvalidRequest
 from tq.model.enums import EVENT_KINDS
+from tq.model.owners import OWNER_PREFIX, owner_of, owner_tag
 from tq.protocol.event_filter import EventFilter
 from tq.system import Clock
 from tq.util.seconds import Seconds
+from tq.util.user_keys import KeyValue
 
 
 class Filters(TypedDict, total=False):
@@ -27,6 +29,7 @@ class Filters(TypedDict, total=False):
         type: The task type.
         queue: The queue name.
         tag: A tag that the task must have.
+        owner: The task's owner. It is stored as a tag, so you cannot combine it with ``tag``.
         id_prefix: The first characters of the task ID, with or without dashes.
         id_suffix: Its last characters, which the web UI shows in lists.
         key: The task's unique, order, idempotency or promise key, or the name of its schedule.
@@ -51,6 +54,7 @@ class Filters(TypedDict, total=False):
     type: str | None
     queue: str | None
     tag: str | None
+    owner: KeyValue | None
     id_prefix: str | None
     id_suffix: str | None
     key: str | None
@@ -110,10 +114,19 @@ _TIME_FILTERS = {
 }
 
 
+def check_owner(owner: KeyValue) -> str:
+    """Return an owner's name as the task option ``owner`` stores it. Raises ``InvalidRequest``."""
+    return owner_tag(check_key("owner", owner)).removeprefix(OWNER_PREFIX)
+
+
 def decode_filters(wire_filter: dict[str, Any]) -> dict[str, Any]:
     """Convert a wire-format filter to the equivalent ``Filters`` keywords."""
     names = {field: name for name, field in _TIME_FILTERS.items()}
-    return {names.get(field, field): value / 1000 if field in names else value for field, value in wire_filter.items()}
+    filters = {names.get(name, name): value / 1000 if name in names else value for name, value in wire_filter.items()}
+    if owner := owner_of([filters.get("tag") or ""]):
+        del filters["tag"]
+        filters["owner"] = owner
+    return filters
 
 
 def encode_filters(clock: Clock, filters: Filters) -> dict[str, Any]:
@@ -125,6 +138,10 @@ def encode_filters(clock: Clock, filters: Filters) -> dict[str, Any]:
     for name in _STRING_FILTERS:
         if filters.get(name) is not None:
             values[name] = check_label(name, filters.get(name))
+    if (owner := filters.get("owner")) is not None:
+        if "tag" in values:
+            raise InvalidRequest.of("owner", owner, "cannot be combined with a tag. Filter by only one of them")
+        values["tag"] = OWNER_PREFIX + check_owner(owner)
     state, error = filters.get("state"), filters.get("error")
     worker: Any = filters.get("worker")
     if state is not None:

@@ -35,7 +35,7 @@ async function post(path, body, moreHeaders = {}) {
 async function submit(tenant, name, content) {
   const task = await post(
     "/tasks",
-    {type: "documents.tasks.process", payload: {tenant, name, content}},
+    {type: "documents.tasks.process", payload: {tenant, name, content}, owner: tenant},
     {"Idempotency-Key": encodeURI(`${tenant}/${name}`)},
   );
   console.log(task.id);

@@ -80,6 +80,9 @@ Queue = Annotated[
     ),
 ]
 Tag = Annotated[str | None, typer.Option("--tag", metavar="TAG", help="Match tasks that have this tag.")]
+Owner = Annotated[
+    str | None, typer.Option("--owner", metavar="NAME", help="Match tasks of this owner. Excludes --tag.")
+]
 IdPrefix = Annotated[
     str | None, typer.Option("--id", metavar="PREFIX", help="Match tasks whose ID starts with this prefix.")
 ]
@@ -187,6 +190,7 @@ class FilterOptions:
     type: Type = None
     queue: Queue = None
     tag: Tag = None
+    owner: Owner = None
     id: IdPrefix = None
     id_suffix: IdSuffix = None
     key: Key = None
@@ -220,6 +224,7 @@ class FilterOptions:
             "type": self.type,
             "queue": self.queue,
             "tag": self.tag,
+            "owner": self.owner,
             "id_prefix": None if self.id is None else strip_id(self.id),
             "id_suffix": self.id_suffix,
             "key": self.key,

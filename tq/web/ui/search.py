@@ -33,7 +33,7 @@ type Query = dict[str, Any]
 
 
 async def search(page: PageRequest) -> Response:
-    """Redirect to the first match for the search text, trying IDs, queues, task types, errors, tags and keys."""
+    """Redirect to the first match for the search text, trying IDs, queues, task types, errors, owners, tags and keys."""
     text = page.request.query_params.get("q", "").strip()
     client, renderer = page.context.client, page.site.renderer
     digits = strip_ellipsis(text).replace("-", "").lower()
@@ -48,7 +48,7 @@ async def search(page: PageRequest) -> Response:
         is_complete &= has_ended
     if any(queue.name == text for queue in await client.queues()):
         return RedirectResponse(renderer.queue_url(text), SEE_OTHER)
-    for name in ("type", "error", "tag", "key", "message") if text else ():
+    for name in ("type", "error", "owner", "tag", "key", "message") if text else ():
         if name == "error" and await find_spellings(client, {"type": text}):
             return RedirectResponse(renderer.tasks_url(type=text), SEE_OTHER)  # The list resolves the short name.
         ids, has_ended = await _find_tasks(client, {name: text})
@@ -58,7 +58,7 @@ async def search(page: PageRequest) -> Response:
     if _ARGUMENT.match(text):
         return RedirectResponse(renderer.tasks_url(payload=text), SEE_OTHER)
     error = NotFound(
-        f"no {'' if is_complete else 'recent '}task's ID, queue, type, error, tag or key matches {text[:100]!r}"
+        f"no {'' if is_complete else 'recent '}task's ID, queue, type, error, owner, tag or key matches {text[:100]!r}"
     )
     title = "No results" if is_complete else "The search stopped early"
     return page.site.show_error(page.request, error, search_text=text, title=title, visitor=page.visitor)

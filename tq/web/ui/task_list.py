@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+import anyio
 import attrs
 
+from tq import limits
 from tq.client.async_client import AsyncClient
 from tq.client.models import QueueInfo
 from tq.model.enums import Feature
+from tq.web.api.tasks import LIST_TIMEOUT_MARGIN_S
 from tq.web.overview import LEADER_TIMEOUT_S, fetch_or_none, gather
+from tq.web.request_context import RequestContext
 from tq.web.ui.parameters import to_query
 
 STATES_SHOWN: Final = (
@@ -24,8 +29,10 @@ STATES_SHOWN: Final = (
     "expired",
     "skipped",
 )
-COUNTED_PARAMETERS: Final = ("state", "queue", "oldest_first")
-"""The query parameters that leave the counts exact. The brokers count tasks only by queue and state."""
+COUNTED_PARAMETERS: Final = ("state", "queue", "owner", "oldest_first")
+"""The query parameters that leave the counts exact."""
+OWNER_SCAN_S: Final = 1.0
+"""How long a page spends on counting an owner's tasks, for which the brokers have no counters."""
 COMPLETIONS_MAX: Final = 500
 """The most values that one filter field suggests."""
 
@@ -40,19 +47,41 @@ class StateFilter:
     count: int | None
 
 
-def build_state_filters(
-    parameters: Mapping[str, Sequence[str]], queues: Sequence[QueueInfo] | None
-) -> list[StateFilter]:
-    """Return a link for all states and one for each state. Each link keeps the list's other ``parameters``.
+@attrs.frozen
+class Counts:
+    """The number of tasks in each state. They are lower bounds if ``is_partial`` is set."""
 
-    The counts come from the counters of ``queues``, so their cost does not depend on the number of tasks. They respect
-    the queue filter, but no other.
-    """
-    counts: dict[str, int] = {}
-    if queues is not None:
-        matching = [queue for queue in queues if queue.name in parameters.get("queue", [queue.name])]
-        counts = {state: sum(_count_tasks(queue, state) for queue in matching) for state in STATES_SHOWN}
-        counts["all"] = sum(counts.values())
+    by_state: Mapping[str, int]
+    is_partial: bool = False
+
+
+async def fetch_counts(context: RequestContext, owner: str | None, queue: str | None) -> Counts | None:
+    """Count the tasks of an owner and a queue, either of which is optional. Return None if that fails."""
+    if owner is not None:
+        return await fetch_or_none(_count_owned(context.client, owner, queue))
+    queues = await context.cache.get_or_fetch(
+        "queues", lambda: fetch_or_none(context.client.queues(timeout=LEADER_TIMEOUT_S))
+    )
+    if queues is None:
+        return None
+    matching = [each for each in queues if queue in (None, each.name)]
+    return Counts({state: sum(_count_tasks(each, state) for each in matching) for state in STATES_SHOWN})
+
+
+async def _count_owned(client: AsyncClient, owner: str, queue: str | None) -> Counts:
+    counts, cursor, deadline = Counter(dict.fromkeys(STATES_SHOWN, 0)), None, anyio.current_time() + OWNER_SCAN_S
+    while True:
+        page = await client.list(
+            owner=owner, queue=queue, limit=limits.LIST_TASKS_MAX, cursor=cursor, timeout=OWNER_SCAN_S + LIST_TIMEOUT_MARGIN_S
+        )
+        counts.update(task.state for task in page.tasks)
+        if (cursor := page.cursor) is None or anyio.current_time() >= deadline:
+            return Counts(counts, is_partial=cursor is not None)
+
+
+def build_state_filters(parameters: Mapping[str, Sequence[str]], totals: Counts | None) -> list[StateFilter]:
+    """Return a link for all states and one for each state. Each link keeps the list's other ``parameters``."""
+    counts = {} if totals is None else {**totals.by_state, "all": sum(totals.by_state.values())}
     others = {name: value for name, value in parameters.items() if name != "state"}
     selected = parameters.get("state", ())
     return [

@@ -23,7 +23,7 @@ def read(tenant: str, content: str) -> str:
 
 
 @app.durable_task(
-    queue="documents", deadline=WEEK, fair_key=lambda tenant: tenant, limits=[daily.per(lambda tenant: tenant)]
+    queue="documents", deadline=WEEK, owner=lambda tenant: tenant, limits=[daily.per(lambda tenant: tenant)]
 )
 def process(tenant: str, name: str, content: str) -> bool:
     """Return whether the document may be published."""
@@ -46,6 +46,6 @@ def finish(task: Finished[bool], tenant: str, name: str) -> None:
     callbacks.send(tenant, current().id, {"document": name, "state": state})
 
 
-@app.task(queue="documents")
+@app.task(queue="documents", owner=lambda tenant: tenant)
 def report(tenant: str) -> None:
     callbacks.send(tenant, current().id, {"report": database.count_by_state(tenant)})

@@ -150,3 +150,17 @@ def test_report_is_sent_every_night(broker: MemoryBroker, acme: Tenant) -> None:
     acme.request("PUT", "/documents/a", content="short")
     broker.advance(2 * DAY)
     assert acme.events[1:] == [{"report": {"published": 1}}] * 2
+
+
+def test_erasure_removes_only_one_tenant(
+    broker: MemoryBroker, acme: Tenant, add_tenant: Callable[[str], Tenant]
+) -> None:
+    for tenant in (acme, add_tenant("globex")):
+        tenant.request("PUT", "/report-schedule", tz="UTC")
+        tenant.request("PUT", "/documents/a", content=LONG)
+    broker.advance(60)
+    others = [(task.id, task.state) for task in broker.client.list_all(owner="globex")]
+    broker.client.erase("acme")
+    assert acme.events == [{"document": "a", "state": "cancelled"}]
+    assert [(task.id, task.state) for task in broker.client.list_all()] == others
+    assert [schedule.name for schedule in broker.client.crons()] == ["documents.report.globex"]

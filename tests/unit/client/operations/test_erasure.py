@@ -1,0 +1,266 @@
+"""The filter ``owner``, ``Client.erase`` and ``tq erase``."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from uuid import UUID
+
+import pytest
+
+from tests.unit.cli.fake import FakeClient, run
+from tq import (
+    App,
+    Erasure,
+    Fatal,
+    Finished,
+    InvalidRequest,
+    InvalidState,
+    PermissionDenied,
+    Retry,
+    TaskFailed,
+    Unsupported,
+    WaitTimeout,
+    group,
+    sleep,
+    step,
+)
+from tq.client.operations.api_keys import Visitor
+from tq.client.operations.tasks import Operations
+from tq.testing import memory_broker
+
+DAY = 86_400
+
+
+@pytest.fixture
+def app():
+    return App(task_defaults={"retry": Retry(max_attempts=1)})
+
+
+@pytest.fixture
+def broker():
+    with memory_broker() as broker:
+        yield broker
+
+
+def remaining(broker, error=InvalidState, **options):
+    with pytest.raises(error) as caught:
+        broker.client.erase("acme", **options)
+    rows = caught.value.detail["remaining"]
+    assert {row["id"] for row in rows if row["kind"] == "task"} == {t.id for t in broker.client.list_all(owner="acme")}
+    return sorted((row["type"], row["cause"]) for row in rows)
+
+
+@pytest.mark.parametrize("owner", ["acme", 7, 0, UUID(int=1), "a b:ü"])
+def test_owner_is_a_filter(broker, owner):
+    client = broker.client
+    for each in (owner, "other", None):
+        client.submit("work", b"{}", owner=each)
+    assert len(client.list(owner=owner).tasks) == client.dry_run("cancel", owner=owner).count == 1
+    assert client.cancel_where(owner=owner).filter == {"owner": str(owner)}
+    assert client.erase(owner) == Erasure(str(owner), purged=1)
+    assert [task.state for task in client.list_all()] == ["pending"] * 2
+
+
+@pytest.mark.parametrize("owner", [None, "", " acme", "x" * 200, 1.5, ["acme"]])
+def test_invalid_owner_erases_nothing(broker, owner):
+    broker.client.submit("work", b"{}", owner="acme")
+    with pytest.raises(InvalidRequest, match="owner"):
+        broker.client.erase(owner)
+    assert [task.state for task in broker.client.list_all()] == ["pending"]
+
+
+def test_owner_and_tag_are_not_combined(broker):
+    with pytest.raises(InvalidRequest, match="cannot be combined"):
+        broker.client.cancel_where(owner="acme", tag="mail")
+
+
+@pytest.mark.parametrize("waits", [True, False])
+@pytest.mark.parametrize("fails", [True, False])
+def test_erasure_runs_cleanups_and_leaves_other_owners(app, broker, waits, fails):
+    calls, review = [], app.promise("review", bool)
+    receipt = app.task(name="receipt", delay=20)(lambda: calls.append("receipt"))
+    part = app.task(name="part")(lambda: None)
+
+    @app.task(name="refund")
+    def refund() -> None:
+        calls.append("refund")
+        receipt.submit()
+
+    charge = step(name="charge", undo=refund)(lambda: None)
+
+    @app.durable_task(name="order", owner=lambda customer: customer, wait_for_cleanup=waits)
+    def order(customer: str) -> None:
+        charge()
+        group(part.task(), part.task()).result()
+        if fails and customer == "acme":
+            raise RuntimeError
+        review.task("ok?", key=customer).result()
+
+    @app.on_finished(order, queue="hooks")
+    def notify(task: Finished[None]) -> None:
+        calls.append("hook")
+
+    broker.run(app)
+    broker.advance(1)
+    for customer in ("acme", "globex"):
+        order.submit(customer)
+        broker.client.set_cron(customer, "@yearly", "part", b"{}", owner=customer)
+    broker.advance(5)
+    others = [(task.id, task.state) for task in broker.client.list_all(owner="globex")]
+    assert broker.client.erase("acme").schedules == 1
+    assert sorted(calls) == ["hook", "receipt", "refund"]
+    broker.advance(3600)
+    assert [(task.id, task.state) for task in broker.client.list_all()] == others
+    assert [schedule.name for schedule in broker.client.crons()] == ["globex"]
+    assert broker.client.erase("acme") == Erasure("acme")
+
+
+@pytest.mark.parametrize("waits", [True, False])
+@pytest.mark.parametrize("failure", ["dead", "expired"])
+def test_failed_refund_stays_and_can_be_retried(app, broker, waits, failure):
+    refunds, is_down = [], True
+    release = app.task(name="release")(lambda: None)
+
+    @app.task(name="refund", queue="bank", expires_in=30)
+    def refund() -> None:
+        if is_down:
+            raise Fatal("down")
+        refunds.append(1)
+
+    charge, reserve = step(name="charge", undo=refund)(lambda: None), step(name="reserve", undo=release)(lambda: None)
+
+    @app.durable_task(name="order", owner="acme", wait_for_cleanup=waits)
+    def order() -> None:
+        charge()
+        reserve()
+        sleep(DAY)
+
+    broker.run(app)
+    order.submit()
+    broker.client.submit("unrelated", b"{}", owner="acme")
+    broker.advance(1)
+    if failure == "expired":
+        broker.client.pause("bank")
+    for _ in range(2):
+        assert remaining(broker) == [("order", "failed_cleanup"), ("refund", "failed_cleanup"), ("release", "needed")]
+    is_down = False
+    broker.client.resume("bank")
+    assert broker.client.retry_where(owner="acme", state=failure).done == 1
+    assert (broker.client.erase("acme").purged, refunds) == (3, [1])
+
+
+@pytest.mark.parametrize("kind", ["step", "child", "hook"])
+def test_other_failed_cleanups_stay_until_they_are_purged(app, broker, kind):
+    def fail() -> None:
+        raise Fatal("down")
+
+    as_step, as_child = step(name="step")(fail), app.task(name="child")(fail)
+
+    @app.durable_task(name="order", owner="acme")
+    def order() -> None:
+        try:
+            sleep(DAY)
+        finally:
+            {"step": as_step, "child": as_child.submit, "hook": list}[kind]()
+
+    @app.on_finished(order, queue="hooks", name="hook")
+    def notify(task: Finished[None]) -> None:
+        if kind == "hook":
+            fail()
+
+    broker.run(app)
+    broker.advance(1)
+    order.submit()
+    broker.advance(1)
+    failed = "order" if kind == "step" else kind
+    assert (failed, "failed_cleanup") in remaining(broker)
+    broker.client.purge(broker.client.list(type=failed).tasks[0].id)
+    broker.client.erase("acme")
+    assert not broker.client.list().tasks
+
+
+def test_unfinished_cleanup_times_out_and_continues(app, broker):
+    refunds = []
+    refund = app.task(name="refund", delay=600)(lambda: refunds.append(1))
+
+    @app.task(name="order", owner="acme")
+    def order() -> None:
+        try:
+            pass
+        finally:
+            refund.submit()
+
+    broker.run(app)
+    order.submit().result()
+    assert remaining(broker, WaitTimeout, timeout=5) == [("refund", "unfinished")]
+    broker.client.erase("acme", timeout=700)
+    assert refunds == [1]
+
+
+def test_shared_task_keeps_running_and_keeps_its_result(app, broker):
+    index = app.task(name="index", unique="index", delay=60)(lambda: 7)
+    broker.run(app)
+    index.options(owner="acme").submit()
+    handle = index.options(owner="globex").submit()
+    for _ in range(2):
+        assert remaining(broker) == [("index", "shared")]
+        assert handle.result() == 7
+
+
+def test_declared_schedule_is_paused_and_reported(app, broker):
+    app.cron("@yearly", name="report")(app.task(name="report", owner="acme")(lambda: None))
+    broker.run(app)
+    broker.advance(1)
+    assert remaining(broker) == [("report", "declared")]
+    assert broker.client.get_cron("report").paused
+
+
+def test_task_erases_only_another_owner(app, broker):
+    @app.task(name="close")
+    def close() -> int:
+        return app.client.erase("acme").purged
+
+    broker.run(app)
+    with pytest.raises(TaskFailed, match="owner=None"):
+        close.options(owner="acme").submit().result()
+    assert close.submit().result() == 1
+
+
+def test_async_client_erases(broker):
+    broker.client.submit("work", b"{}", owner="acme")
+    assert asyncio.run(broker.async_client.erase("acme", timeout=0)) == Erasure("acme", cancelled=1, purged=1)
+
+
+@pytest.mark.parametrize(
+    ("method", "answer", "error"),
+    [
+        ("who_am_i", Visitor("ops", ("submit", "read", "operate"), ("mail*",)), PermissionDenied),
+        ("who_am_i", Visitor("web", ("submit", "read", "schedule")), PermissionDenied),
+        ("cluster_status", {"nodes": [{"log_format": 14}, {}]}, Unsupported),
+    ],
+)
+def test_unsafe_erasure_is_rejected_before_any_change(broker, monkeypatch, method, answer, error):
+    def respond(_self):
+        yield from ()
+        return answer
+
+    broker.client.submit("work", b"{}", owner="acme")
+    monkeypatch.setattr(Operations, method, respond)
+    with pytest.raises(error):
+        broker.client.erase("acme")
+    assert [task.state for task in broker.client.list_all()] == ["pending"]
+
+
+def test_command_asks_first_and_names_what_it_cannot_reach():
+    client = FakeClient(erase=Erasure("acme", 1, 2, 0))
+    assert (run(client, "erase", "acme").exit_code, client.requests) == (2, [])
+    result = run(client, "erase", "acme", "--yes", "--wait", "5m")
+    assert client.requests == [("erase", ("acme",), {"timeout": 300})]
+    assert (result.exit_code, "purged 2 tasks" in result.stdout, "backups" in result.stderr) == (0, True, True)
+
+
+def test_command_lists_what_remains():
+    error = WaitTimeout("incomplete", detail={"remaining": [{"id": "report"}]})
+    result = run(FakeClient(erase=error), "erase", "acme", "--yes", "-o", "json")
+    assert (result.exit_code, json.loads(result.stdout)["remaining"]) == (1, [{"id": "report"}])

@@ -1,0 +1,280 @@
+"""The client method that erases an owner's tasks, promises and schedules.
+
+An erasure has no state of its own, so it can be repeated after any interruption. It works in rounds, because stopping a
+task creates compensations and hooks. It succeeds only when a round's linearizable listing finds nothing.
+
+A bulk purge alone would delete the only record of a refund that has expired, or that has failed in a ``finally`` block.
+It would also delete a failed refund's dependencies, without which the refund cannot be retried. The erasure therefore
+examines the tasks first, and purges by ID if it must keep any.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import attrs
+
+from tq import limits
+from tq.auth.permissions import QueueScope
+from tq.client.effects import Operation, Pause
+from tq.client.filters import check_owner
+from tq.client.ids import to_text
+from tq.client.models import TaskInfo
+from tq.client.operations.base import BaseOperations
+from tq.client.validation import duration_ms
+from tq.errors import InvalidRequest, InvalidState, NotFound, PermissionDenied, TqError, Unsupported, WaitTimeout
+from tq.model.enums import NO_FAILURE
+from tq.model.owners import SHARED_TAG, is_cleanup, owner_of
+from tq.util.lazy_attrs import lazy_frozen
+from tq.util.running_task import CURRENT_CONTEXT
+from tq.util.seconds import Seconds
+from tq.util.user_keys import KeyValue
+
+lazy from tq.client.operations.tasks import Operations
+
+OWNERS_FORMAT: Final = 15
+"""The first log format in which a cancellation spares cleanups, and hooks have their task's owner."""
+POLL_MS_MIN: Final = 100
+POLL_MS_MAX: Final = 3_000
+DESCRIBED_MAX: Final = 10
+_HARMLESS_REASONS: Final = frozenset(reason.name.lower() for reason in NO_FAILURE)
+
+ADVICE: Final = {
+    "failed_cleanup": "A cleanup has failed. Fix the cause that `tq explain ID` shows and run `tq retry ID`, or do its "
+    "work yourself and run `tq purge ID`.",
+    "shared": "Another owner's call has received this task. When that owner no longer needs it, run `tq purge ID`.",
+    "unfinished": "The task or its cleanup has not finished. `tq explain ID` shows what it is waiting for.",
+    "needed": "Another task still needs this one, its hook has yet to start, or it was submitted during the erasure.",
+    "declared": "An app declares the schedule, so a worker would create it again. It is paused. Remove it from the code.",
+}
+"""What an operator can do about each cause for which something remains."""
+
+
+@lazy_frozen
+class Erasure:
+    """The result of ``Client.erase``. The counts do not include earlier, interrupted calls.
+
+    Attributes:
+        owner: The owner's name.
+        cancelled: How many unfinished tasks and open promises were cancelled, without their cancelled children.
+        purged: How many tasks and promises were deleted.
+        schedules: How many schedules were removed.
+    """
+
+    owner: str
+    cancelled: int = 0
+    purged: int = 0
+    schedules: int = 0
+
+
+class ErasureOperations(BaseOperations):
+    """The client method for erasure."""
+
+    def erase(self, owner: KeyValue, *, timeout: Seconds = 120) -> Operation[Erasure]:
+        """Cancel an owner's tasks and promises, wait for their cleanups, and delete them with the owner's schedules.
+
+        The call returns only if no task, promise or schedule of the owner is left. It keeps failed cleanups, and tasks
+        that another owner shares. You can repeat it. The brokers' journals and your backups still hold the data.
+
+        Args:
+            owner: The owner, as in the task option ``owner``.
+            timeout: Seconds to wait for tasks to stop and for cleanups to finish. Defaults to 120.
+
+        Returns:
+            The numbers of cancelled and purged tasks, and of removed schedules.
+
+        Raises:
+            InvalidState: Something remains that needs your decision. ``detail["remaining"]`` has a dictionary for each
+                task or schedule, with the keys ``kind``, ``id``, ``type``, ``state`` and ``cause``.
+            WaitTimeout: Something remains after ``timeout``, such as a running cleanup. It has the same ``detail``.
+            PermissionDenied: The API key lacks the ``operator`` role, or is restricted to some queues.
+            Unsupported: The cluster's upgrade to log format 15 has not finished.
+            InvalidRequest: The owner is invalid, or owns the calling task.
+
+        Example:
+            ```python
+            print(client.erase("customer-42").purged)
+            ```
+        """
+        assert isinstance(self, Operations)
+        eraser = _Eraser(self, check_owner(owner))
+        end_ms = self.clock.monotonic_ms() + duration_ms("timeout", timeout)
+        context = CURRENT_CONTEXT.get(None)
+        if context is not None and owner_of(context.inherited_tags) == eraser.result.owner:
+            raise InvalidRequest(
+                f"cannot erase {eraser.result.owner!r} in one of that owner's tasks, because the erasure would cancel "
+                "the task or wait for it. Declare the task with `owner=None`."
+            )
+        return eraser.run(end_ms)
+
+
+class _Eraser:
+    """One call of ``erase``."""
+
+    def __init__(self, operations: Operations, owner: str) -> None:
+        self.result = Erasure(owner)
+        self._operations = operations
+        self._owner = owner
+        self._cancelled: set[str] = set()  # A cancellation is audited, so it is not repeated for the tasks it spares.
+        self._cleaned_up: set[tuple[str, int]] = set()  # By ID and fencing token, which a retry changes.
+        self._blockers: dict[str, str] = {}  # The task that has prevented each purge by ID.
+
+    def run(self, end_ms: int) -> Operation[Erasure]:
+        yield from self._check_access()
+        yield from self._cancel()  # After this write, no node answers with older schedules.
+        pause_ms, is_last = POLL_MS_MIN, False
+        while True:
+            schedules = yield from self._remove_schedules()
+            tasks = yield from self._list_tasks()
+            if not tasks and not schedules:
+                return self.result
+            causes = yield from self._find_causes(tasks)
+            kept = _add_needed(causes, tasks, self._blockers)
+            is_waiting = "unfinished" in causes.values()
+            if not is_waiting and len(kept) == len(tasks):
+                raise self._build_error(InvalidState, tasks, causes, schedules)
+            if is_last:
+                raise self._build_error(WaitTimeout, tasks, causes, schedules)
+            is_last = self._operations.clock.monotonic_ms() >= end_ms
+            if targets := {task.id for task in tasks if _must_cancel(task)} - self._cancelled:
+                self._cancelled |= targets
+                yield from self._cancel()
+            purged = self.result.purged
+            if is_last or not is_waiting:
+                yield from self._purge(tasks, kept)
+            if self.result.purged == purged:
+                yield Pause(max(0, min(pause_ms, end_ms - self._operations.clock.monotonic_ms())))
+                pause_ms = min(pause_ms * 2, POLL_MS_MAX)
+
+    def _check_access(self) -> Operation[None]:
+        """Reject the erasure, before any change, if it could miss a task or cancel a cleanup."""
+        caller = yield from self._operations.who_am_i()
+        if not QueueScope(caller.queues).is_unrestricted:
+            raise PermissionDenied(
+                f"cannot erase {self._owner!r}: API key {caller.name} is restricted to the queues "
+                f"{', '.join(caller.queues)}, so it cannot check that nothing is left in the others. Use a key that was "
+                "created with `--role operator` and without `--queue`"
+            )
+        if caller.name and "operate" not in caller.permissions:
+            raise PermissionDenied(
+                f"erasing an owner requires the operate permission, but API key {caller.name} has only: "
+                f"{', '.join(caller.permissions)}. Use a key that was created with `--role operator`",
+                detail={"needed": ["operate"]},
+            )
+        nodes = (yield from self._operations.cluster_status())["nodes"]
+        if max((node.get("log_format") or 0 for node in nodes), default=0) < OWNERS_FORMAT:
+            raise Unsupported(
+                f"cannot erase {self._owner!r} until the cluster uses log format {OWNERS_FORMAT}, because older formats "
+                "would cancel cleanups and miss hooks. Finish the upgrade, which `tq cluster-status` shows"
+            )
+
+    def _cancel(self) -> Operation[None]:
+        job = yield from self._operations.cancel_where(owner=self._owner)
+        self.result = attrs.evolve(self.result, cancelled=self.result.cancelled + job.done)
+        self._check_not_stopped(job.stopped_by)
+
+    def _check_not_stopped(self, stopped_by: str | None) -> None:
+        if stopped_by is not None:
+            raise InvalidState(f"the erasure of {self._owner!r} was stopped by {stopped_by}. Repeat it to continue")
+
+    def _remove_schedules(self) -> Operation[list[dict[str, str]]]:
+        """Remove the owner's schedules, and describe those that a worker would create again."""
+        remaining = []
+        for schedule in (yield from self._operations.crons()):
+            if owner_of(schedule.task.tags) != self._owner:
+                continue
+            with suppress(NotFound):  # Another erasure has removed it.
+                if schedule.by_hand or not schedule.workers:
+                    yield from self._operations.remove_cron(schedule.name)
+                    self.result = attrs.evolve(self.result, schedules=self.result.schedules + 1)
+                    continue
+                if schedule.paused is None:
+                    yield from self._operations.pause_cron(schedule.name, "its owner is being erased")
+                remaining.append(_describe("schedule", schedule.name, schedule.type, "paused", "declared"))
+        return remaining
+
+    def _list_tasks(self) -> Operation[list[TaskInfo]]:
+        tasks: list[TaskInfo] = []
+        cursor = None
+        while True:
+            page = yield from self._operations.list(
+                owner=self._owner, limit=limits.LIST_TASKS_MAX, cursor=cursor, linearizable=True
+            )
+            tasks += page.tasks
+            if (cursor := page.cursor) is None:
+                return tasks
+
+    def _find_causes(self, tasks: Iterable[TaskInfo]) -> Operation[dict[str, str]]:
+        """Return why each task that must not be purged now is kept, and start the delayed compensations."""
+        causes = {}
+        for task in tasks:
+            has_failed = task.state != "completed" and task.reason not in _HARMLESS_REASONS
+            if SHARED_TAG in task.tags:
+                causes[task.id] = "shared"
+            elif not task.ended:
+                causes[task.id] = "unfinished"
+            elif has_failed and is_cleanup(task.tags, task.headers):
+                causes[task.id] = "failed_cleanup"
+            elif has_failed and task.fence and (task.id, task.fence) not in self._cleaned_up:
+                with suppress(NotFound):  # Its retention has just ended.
+                    status = (yield from self._operations.explain(task.id)).facts.get("cleanup")
+                    if status == "scheduled":  # Cancelling a failed task ends its `undo_after`.
+                        yield from self._operations.cancel_many([task.id])
+                    if status in (None, "complete"):
+                        self._cleaned_up.add((task.id, task.fence))
+                    else:
+                        causes[task.id] = "failed_cleanup" if status == "failed" else "unfinished"
+        return causes
+
+    def _purge(self, tasks: list[TaskInfo], kept: set[str]) -> Operation[None]:
+        if kept:
+            changes = yield from self._operations.purge_many([task.id for task in tasks if task.id not in kept])
+            count = sum(change.error is None for change in changes)
+            for change in changes:
+                if change.error is not None and (blocker := change.error.detail.get("task")):
+                    self._blockers[change.id] = to_text(bytes.fromhex(blocker))
+        else:  # Tasks that finish later have not been examined.
+            as_of = max(task.ended_at or 0 for task in tasks)
+            job = yield from self._operations.purge_where(owner=self._owner, as_of=as_of)
+            self._check_not_stopped(job.stopped_by)
+            count = job.done
+        self.result = attrs.evolve(self.result, purged=self.result.purged + count)
+
+    def _build_error(
+        self, kind: type[TqError], tasks: list[TaskInfo], causes: Mapping[str, str], schedules: list[dict[str, str]]
+    ) -> TqError:
+        rows = [_describe("task", task.id, task.type, task.state, causes.get(task.id, "needed")) for task in tasks]
+        rows = sorted(rows + schedules, key=lambda row: [*ADVICE].index(row["cause"]))
+        lines = [f"the erasure of {self._owner!r} is incomplete. {len(rows):,} of its tasks and schedules remain:"]
+        for cause, advice in ADVICE.items():
+            if found := [row for row in rows if row["cause"] == cause]:
+                lines += [advice, *[f"  {row['id']}  {row['type']}  {row['state']}" for row in found[:DESCRIBED_MAX]]]
+                lines += [f"  and {len(found) - DESCRIBED_MAX:,} more"] * (len(found) > DESCRIBED_MAX)
+        detail: dict[str, Any] = {**attrs.asdict(self.result), "remaining": rows}
+        return kind("\n".join([*lines, "Then repeat the erasure."]), detail=detail)
+
+
+def _describe(kind: str, id: str, type: str, state: str, cause: str) -> dict[str, str]:
+    return {"kind": kind, "id": id, "type": type, "state": state, "cause": cause}
+
+
+def _must_cancel(task: TaskInfo) -> bool:
+    return not (task.ended or task.cancelling or SHARED_TAG in task.tags or is_cleanup(task.tags, task.headers))
+
+
+def _add_needed(ids: Iterable[str], tasks: list[TaskInfo], blockers: Mapping[str, str]) -> set[str]:
+    """Return ``ids`` with the tasks that a retry of them can need: their dependencies, children and groups."""
+    needs = defaultdict[str, list[str]](list)
+    for task in tasks:
+        needs[task.id] += [id for id, _condition in task.depends_on]
+        for user in filter(None, (*task.awaited_by, task.group, blockers.get(task.id))):
+            needs[user].append(task.id)
+    found, pending = set(ids), list(ids)
+    while pending:
+        new = set(needs[pending.pop()]) - found
+        found |= new
+        pending += new
+    return found & {task.id for task in tasks}
