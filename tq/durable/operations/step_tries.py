@@ -111,10 +111,11 @@ def run_tries(
     has_paused = False
     while True:
         try:
-            if failed_tries or has_paused:
-                yield from wait_until(call, wake_ms, [Resumption(step_log)] if has_paused else ())
-            if limits is not None:
-                yield from limits.acquire(call)
+            with nullcontext() if step_log.unwinding is None else step_log.unwinding.delaying_cancellation(call):
+                if failed_tries or has_paused:
+                    yield from wait_until(call, wake_ms, [Resumption(step_log)] if has_paused else ())
+                if limits is not None:
+                    yield from limits.acquire(call)
         except BaseException as error:
             if not call.absorbs(error):
                 raise

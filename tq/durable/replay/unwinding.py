@@ -22,6 +22,8 @@ from __future__ import annotations
 
 import sys
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from itertools import islice, pairwise
 from typing import Any, Final, Protocol
@@ -66,6 +68,7 @@ class Unwinding:
         self.is_cancelled = False  # Whether this call of the function has received the cancellation.
         self.has_failed = False  # Whether a cleanup call has raised an error.
         self.earlier_tasks: frozenset[Any] = frozenset()  # The loop tasks that existed at the cancellation.
+        self.waiting_cleanups: set[bytes] = set()  # The finishing steps that are in a backoff or waiting for limits.
         self._log = step_log
         self._stopped: set[object] = set()  # The branches that have made no cleanup call since their cancellation.
         self._interrupted: dict[object, Failure] = {}  # Each branch's first call that has waited for the cancellation.
@@ -201,6 +204,16 @@ class Unwinding:
     def is_finishing(self, call: Call) -> bool:
         blocks = self._log.blocks
         return blocks is not None and call.has_effect and call.key in blocks.findings.cleanup_keys
+
+    @contextmanager
+    def delaying_cancellation(self, call: Call) -> Iterator[None]:
+        """Keep the cancellation from interrupting a cleanup step that is waiting for its next try."""
+        if self.is_finishing(call):
+            self.waiting_cleanups.add(call.key)
+        try:
+            yield
+        finally:
+            self.waiting_cleanups.discard(call.key)
 
     def _identify(self, call: Call) -> tuple[str, str]:
         previous = self._log.sequencer.matcher.find(call.after)
