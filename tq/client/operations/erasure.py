@@ -11,7 +11,7 @@ examines the tasks first, and purges by ID if it must keep any.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -22,8 +22,11 @@ from tq.auth.permissions import QueueScope
 from tq.client.effects import Operation, Pause
 from tq.client.filters import check_owner
 from tq.client.ids import to_text
-from tq.client.models import TaskInfo
-from tq.client.operations.base import BaseOperations
+from tq.client.models import Changed, Explanation, Page, TaskInfo
+from tq.client.operations.api_keys import ApiKeyOperations
+from tq.client.operations.bulk_jobs import BulkOperations
+from tq.client.operations.cluster import ClusterOperations
+from tq.client.operations.schedules import ScheduleOperations
 from tq.client.validation import duration_ms
 from tq.errors import InvalidRequest, InvalidState, NotFound, PermissionDenied, TqError, Unsupported, WaitTimeout
 from tq.model.enums import NO_FAILURE
@@ -32,8 +35,6 @@ from tq.util.lazy_attrs import lazy_frozen
 from tq.util.running_task import CURRENT_CONTEXT
 from tq.util.seconds import Seconds
 from tq.util.user_keys import KeyValue
-
-lazy from tq.client.operations.tasks import Operations
 
 OWNERS_FORMAT: Final = 15
 """The first log format in which a cancellation spares cleanups, and hooks have their task's owner."""
@@ -47,8 +48,8 @@ ADVICE: Final = {
     "work yourself and run `tq purge ID`.",
     "shared": "Another owner's call has received this task. When that owner no longer needs it, run `tq purge ID`.",
     "unfinished": "The task or its cleanup has not finished. `tq explain ID` shows what it is waiting for.",
-    "needed": "Another task still needs this one, its hook has yet to start, or it was submitted during the erasure.",
-    "declared": "An app declares the schedule, so a worker would create it again. It is paused. Remove it from the code.",
+    "needed": "Another task or a hook still needs this task, or it was submitted during the erasure.",
+    "declared": "An app declares this schedule, so it was only paused. Remove it from the code.",
 }
 """What an operator can do about each cause for which something remains."""
 
@@ -70,8 +71,13 @@ class Erasure:
     schedules: int = 0
 
 
-class ErasureOperations(BaseOperations):
-    """The client method for erasure."""
+class ErasureOperations(BulkOperations, ScheduleOperations, ClusterOperations, ApiKeyOperations):
+    """The client method for erasure. The subclass ``Operations`` provides the annotated methods."""
+
+    cancel_many: Callable[..., Operation[Sequence[Changed]]]
+    purge_many: Callable[..., Operation[Sequence[Changed]]]
+    explain: Callable[..., Operation[Explanation]]
+    list: Callable[..., Operation[Page]]
 
     def erase(self, owner: KeyValue, *, timeout: Seconds = 120) -> Operation[Erasure]:
         """Cancel an owner's tasks and promises, wait for their cleanups, and delete them with the owner's schedules.
@@ -99,7 +105,6 @@ class ErasureOperations(BaseOperations):
             print(client.erase("customer-42").purged)
             ```
         """
-        assert isinstance(self, Operations)
         eraser = _Eraser(self, check_owner(owner))
         end_ms = self.clock.monotonic_ms() + duration_ms("timeout", timeout)
         context = CURRENT_CONTEXT.get(None)
@@ -114,7 +119,7 @@ class ErasureOperations(BaseOperations):
 class _Eraser:
     """One call of ``erase``."""
 
-    def __init__(self, operations: Operations, owner: str) -> None:
+    def __init__(self, operations: ErasureOperations, owner: str) -> None:
         self.result = Erasure(owner)
         self._operations = operations
         self._owner = owner
@@ -155,8 +160,8 @@ class _Eraser:
         if not QueueScope(caller.queues).is_unrestricted:
             raise PermissionDenied(
                 f"cannot erase {self._owner!r}: API key {caller.name} is restricted to the queues "
-                f"{', '.join(caller.queues)}, so it cannot check that nothing is left in the others. Use a key that was "
-                "created with `--role operator` and without `--queue`"
+                f"{', '.join(caller.queues)}, so it cannot check that nothing is left in the others. Use a key that "
+                "was created with `--role operator` and without `--queue`"
             )
         if caller.name and "operate" not in caller.permissions:
             raise PermissionDenied(
@@ -167,8 +172,8 @@ class _Eraser:
         nodes = (yield from self._operations.cluster_status())["nodes"]
         if max((node.get("log_format") or 0 for node in nodes), default=0) < OWNERS_FORMAT:
             raise Unsupported(
-                f"cannot erase {self._owner!r} until the cluster uses log format {OWNERS_FORMAT}, because older formats "
-                "would cancel cleanups and miss hooks. Finish the upgrade, which `tq cluster-status` shows"
+                f"cannot erase {self._owner!r} until the cluster uses log format {OWNERS_FORMAT}, because older "
+                "formats would cancel cleanups and miss hooks. Finish the upgrade, which `tq cluster-status` shows"
             )
 
     def _cancel(self) -> Operation[None]:

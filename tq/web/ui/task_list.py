@@ -72,7 +72,11 @@ async def _count_owned(client: AsyncClient, owner: str, queue: str | None) -> Co
     counts, cursor, deadline = Counter(dict.fromkeys(STATES_SHOWN, 0)), None, anyio.current_time() + OWNER_SCAN_S
     while True:
         page = await client.list(
-            owner=owner, queue=queue, limit=limits.LIST_TASKS_MAX, cursor=cursor, timeout=OWNER_SCAN_S + LIST_TIMEOUT_MARGIN_S
+            owner=owner,
+            queue=queue,
+            limit=limits.LIST_TASKS_MAX,
+            cursor=cursor,
+            timeout=OWNER_SCAN_S + LIST_TIMEOUT_MARGIN_S,
         )
         counts.update(task.state for task in page.tasks)
         if (cursor := page.cursor) is None or anyio.current_time() >= deadline:

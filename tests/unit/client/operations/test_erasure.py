@@ -264,3 +264,41 @@ def test_command_lists_what_remains():
     error = WaitTimeout("incomplete", detail={"remaining": [{"id": "report"}]})
     result = run(FakeClient(erase=error), "erase", "acme", "--yes", "-o", "json")
     assert (result.exit_code, json.loads(result.stdout)["remaining"]) == (1, [{"id": "report"}])
+
+
+@pytest.mark.parametrize("backoff", [1, 20])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_refund_step_that_is_being_retried_finishes(app, broker, is_async, backoff):
+    tries = []
+
+    def refund() -> None:
+        tries.append(1)
+        if len(tries) < 3:
+            raise ConnectionError
+
+    async def arefund() -> None:
+        refund()
+
+    async def awork() -> None:
+        pass
+
+    work = step(name="work")(awork if is_async else lambda: None)
+    cleanup = step(name="refund", retry=Retry(backoff_base=backoff))(arefund if is_async else refund)
+
+    def order() -> None:
+        try:
+            work()
+        finally:
+            cleanup()
+
+    async def aorder() -> None:
+        try:
+            await work()
+        finally:
+            await cleanup()
+
+    task = app.durable_task(name="order", owner="acme")(aorder if is_async else order)
+    broker.run(app)
+    task.submit()
+    broker.advance(0.05)
+    assert (len(tries), broker.client.erase("acme").purged, len(tries)) == (1, 1, 3)
