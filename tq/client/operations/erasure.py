@@ -46,7 +46,7 @@ _HARMLESS_REASONS: Final = frozenset(reason.name.lower() for reason in NO_FAILUR
 ADVICE: Final = {
     "failed_cleanup": "A cleanup has failed. Fix the cause that `tq explain ID` shows and run `tq retry ID`, or do its "
     "work yourself and run `tq purge ID`.",
-    "shared": "Another owner's call has received this task. When that owner no longer needs it, run `tq purge ID`.",
+    "shared": "Another owner shares this task. When it has finished and its result was read, run `tq purge ID`.",
     "unfinished": "The task or its cleanup has not finished. `tq explain ID` shows what it is waiting for.",
     "needed": "Another task or a hook still needs this task, or it was submitted during the erasure.",
     "declared": "An app declares this schedule, so it was only paused. Remove it from the code.",

@@ -33,7 +33,7 @@ type Query = dict[str, Any]
 
 
 async def search(page: PageRequest) -> Response:
-    """Redirect to the first match for the search text, trying IDs, queues, task types, errors, owners, tags and keys."""
+    """Redirect to the search text's first match, trying IDs, queues, task types, errors, owners, tags and keys."""
     text = page.request.query_params.get("q", "").strip()
     client, renderer = page.context.client, page.site.renderer
     digits = strip_ellipsis(text).replace("-", "").lower()
