@@ -107,7 +107,9 @@ class LimitedWorker(SessionWorker[_Run]):
     def __init__(self, workload: Workload, name: str) -> None:
         declared = [[limit, str(value.kind), str(value)] for limit, value in LIMITS.items()]
         manifest = _build_manifest(0)
-        super().__init__(workload, name, [TYPE], QUEUES, SLOTS, limits=declared, manifest=manifest)
+        super().__init__(
+            workload, name, [TYPE], QUEUES, SLOTS, limits=declared, manifest=manifest, info={"app": "shop"}
+        )
 
     def act(self) -> None:
         if not self.workload.is_draining and self.chance(1):
