@@ -57,7 +57,7 @@ def is_cleaning_up(context: Any) -> bool:
 
 
 def wrap_for_thread[T](submit: Callable[[], T]) -> Callable[[], T]:
-    """Prepare a submission for another thread, whose call stack does not show whether the caller is cleaning up."""
+    """Prepare a submission for a thread or commit hook, whose stack does not show whether the caller is cleaning up."""
     if (context := CURRENT_CONTEXT.get(None)) is None or not is_cleaning_up(context):
         return submit
 

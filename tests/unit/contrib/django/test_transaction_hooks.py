@@ -49,6 +49,25 @@ def test_task_is_submitted_on_commit(broker: MemoryBroker) -> None:
     assert app.handle(task.id).result(timeout=10) == "Hello Ada"
 
 
+def test_call_in_finally_is_a_cleanup_although_the_commit_comes_later(broker: MemoryBroker) -> None:
+    shop = App(worker_middleware=[Connections()])
+    ship, refund = (shop.task(name=name, delay=300)(lambda: None) for name in ("ship", "refund"))
+
+    @shop.task(name="order", owner="acme")
+    @transaction.atomic
+    def order() -> None:
+        try:
+            on_commit(ship).submit()
+        finally:
+            on_commit(refund).submit()
+
+    broker.run(shop)
+    order.submit().result()
+    broker.client.cancel_where(tag="tq-owner:acme")
+    states = {task.type: task.state for task in submitted(broker)}
+    assert states == {"order": "completed", "ship": "cancelled", "refund": "scheduled"}
+
+
 def test_task_is_discarded_on_rollback(broker: MemoryBroker) -> None:
     def fail() -> None:
         with transaction.atomic():
