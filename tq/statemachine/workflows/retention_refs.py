@@ -35,6 +35,7 @@ from tq.model.enums import FINAL_STATES, Reason, State
 from tq.model.task_spec import parse
 from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.log_formats import KEPT_REPLACED_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load, retention_ms
@@ -56,8 +57,9 @@ def find_referrer(ctx: ApplyContext, item: Task | Group, *, is_over_capacity: bo
     The search is breadth-first, and its result is cached for the items on the way. ``is_over_capacity`` means that too
     many finished tasks are stored.
     """
-    # Nothing can refer to a task that has no dependents, no dependencies and no group.
-    if isinstance(item, Task) and not item.flags & _WORKFLOW_FLAGS:
+    # Nothing can refer to a task that has no dependents, no dependencies and no group, unless it has lost its group.
+    may_have_left_group = item.reason == Reason.REPLACED and ctx.state_format >= KEPT_REPLACED_FORMAT
+    if isinstance(item, Task) and not item.flags & _WORKFLOW_FLAGS and not may_have_left_group:
         return None
     cache = ctx.referrer_cache  # Includes the items visited by earlier searches.
     if item.id in cache:
