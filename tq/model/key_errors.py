@@ -23,7 +23,8 @@ def explain_unsupported_policy(error: TqError) -> TqError:
         return error
     return Unsupported(
         'the cluster does not support `Unique(overlap="cancel")` yet, so it has neither submitted nor cancelled a '
-        "task. Upgrade all nodes to tq 0.16.0 or later, and check them with `tq cluster-status`",
+        "task. Upgrade all nodes to tq 0.16.0 or later, and wait until `tq cluster-status` shows log format 15. To "
+        "skip that wait, restart each node with `cluster.downgrade_window_ms = 0`",
         detail={"field": "unique"},
     )
 

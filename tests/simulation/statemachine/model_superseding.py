@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Any
 
 from tq import limits
 from tq.errors import Conflict
-from tq.model.enums import SubmitOutcome
+from tq.model.enums import STEP_HEADER, SubmitOutcome
 from tq.model.task_spec import Spec
 
 if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model
+    from tests.simulation.statemachine.model import Model, Task
 
 
 def validate(model: Model, spec: Spec) -> list[Any] | None:
@@ -29,4 +29,9 @@ def validate(model: Model, spec: Spec) -> list[Any] | None:
 def cancel_holders(model: Model, spec: Spec) -> None:
     assert spec.unique is not None
     for id in sorted(model.holders(spec.unique[0])):
-        model.withdraw(id, limits.CANCEL_GRACE_MS_DEFAULT)
+        if not is_compensation(model.tasks[id]):
+            model.withdraw(id, limits.CANCEL_GRACE_MS_DEFAULT)
+
+
+def is_compensation(task: Task) -> bool:
+    return STEP_HEADER in dict(task.spec.headers)

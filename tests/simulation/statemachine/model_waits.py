@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from tests.simulation.statemachine.model_deadlocks import would_deadlock
 from tests.simulation.statemachine.model_key_limits import order_key_of
 from tests.simulation.statemachine.model_named_limits import waits_for_step
+from tests.simulation.statemachine.model_superseding import is_compensation
 from tests.simulation.statemachine.model_unwinding import SETTLED_MARK
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound
@@ -118,12 +119,22 @@ class Waits:
         spec = task.spec
         has_key = spec.unique and spec.unique_ms is None and not task.unwinding
         earlier = [*self.model.holders(spec.unique[0], cancelling=True), *self._cleaning(task)] if has_key else []
+        earlier += self._compensations(task) if has_key and not task.fence else []
         return next(iter(earlier), None) or self.model.overruns.find_predecessor(spec)
+
+    def _compensations(self, task: Task) -> list[bytes]:
+        """Return the compensations that hold the task's key, except those that may have to wait for the task."""
+        may_block = order_key_of(task.spec) is not None or self._is_cleanup_work(task)
+        holders = [self.model.tasks[id] for id in sorted(self.model.holders(task.spec.unique[0])) if id != task.id]
+        return [each.id for each in holders if is_compensation(each) and (each.fence or not may_block)]
+
+    def _is_cleanup_work(self, task: Task) -> bool:
+        owners = [task, *[each for each in self.model.tasks.values() if task.id in each.references]]
+        return any(STEP_HEADER in dict(each.spec.headers) for each in owners)
 
     def _cleaning(self, task: Task) -> list[bytes]:
         """Return the earlier holders of the task's key that are cleaning up, unless the task is part of a cleanup."""
-        owners = [task, *[each for each in self.model.tasks.values() if task.id in each.references]]
-        is_cleanup_work = any(STEP_HEADER in dict(each.spec.headers) for each in owners)
+        is_cleanup_work = self._is_cleanup_work(task)
         return [
             id
             for id in self.cleaning_holders(task)

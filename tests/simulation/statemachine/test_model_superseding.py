@@ -26,7 +26,7 @@ class SupersedingCleanups(Superseding, ModelledCleanupGenerator):
 
 
 @pytest.mark.parametrize("kind", [Superseding, SupersedingCleanups])
-@pytest.mark.parametrize("seed", [4, 7])
+@pytest.mark.parametrize("seed", [2, 4, 7])
 def test_superseding_matches_the_model(seed: int, kind: type[Superseding], monkeypatch: pytest.MonkeyPatch) -> None:
     cancelled, cancel_task = [], superseding.cancel_task
     monkeypatch.setattr(superseding, "cancel_task", lambda *args: (cancelled.append(args), cancel_task(*args)))

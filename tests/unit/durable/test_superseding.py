@@ -6,7 +6,7 @@ from uuid import UUID
 
 import pytest
 
-from tq import App, Conflict, InvalidRequest, Retry, TaskCancelled, Unique, Unsupported, group, sleep, step
+from tq import App, Conflict, Fatal, InvalidRequest, Retry, TaskCancelled, Unique, Unsupported, group, sleep, step
 from tq.contrib.outbox import Relay, create_tables, outbox
 from tq.statemachine import format_version
 from tq.statemachine.commands import admin
@@ -72,6 +72,38 @@ def test_newest_waits_for_the_cleanup_and_every_hook_runs(broker):
     assert sorted(documents.cancelled) == [1, 2]
     with pytest.raises(TaskCancelled):
         first.result()
+
+
+@pytest.mark.parametrize("order_key", [None, "stock"])
+@pytest.mark.parametrize("seconds", [10, 150], ids=["waiting", "started"])
+@pytest.mark.parametrize("rival", ["submission", "compensation"])
+def test_compensation_that_holds_the_key_is_not_cancelled(broker, rival, seconds, order_key):
+    app, done = App(), []
+    note = step(name="note")(lambda text: done.append(text))
+
+    @app.durable_task(name="restock", unique=NEWEST, order_key=order_key)
+    def restock(name: str) -> None:
+        sleep(100)
+        note(name)
+
+    reserve = step(name="reserve", undo=restock)(lambda name: None)
+    charge = step(name="charge", undo=app.durable_task(name="refund")(lambda: sleep(100)))(lambda: None)
+
+    @app.durable_task(name="order", wait_for_cleanup=False)
+    def order(name: str) -> None:
+        reserve(name)
+        charge()
+        raise Fatal("declined")
+
+    broker.run(app)
+    order.submit("first")
+    broker.advance(seconds)
+    (restock if rival == "submission" else order).submit("second")
+    broker.advance(600)
+    assert sorted(done) == ["first", "second"]
+    earlier, later = sorted(broker.client.list_all(type="restock"), key=lambda task: task.ended_at)
+    if seconds == 150 or (rival == "submission" and order_key is None):
+        assert (done[0], later.ended_at - earlier.ended_at > 99) == ("first", True)
 
 
 def test_replayed_submission_does_not_cancel_its_successor(broker):

@@ -4,6 +4,9 @@ The cancellation is an ordinary one, so the holder's hook and cleanup run, and t
 any successor does (``stopping_holders.py``). Only a task that is being created cancels anything. A rejected submission
 therefore has no effect, and neither has a repeat, which is recognized before its key is looked at (``duplicates.py``).
 
+A compensation is never cancelled, because the newer task does not undo its step. The new task waits for it instead.
+Any other holder's work passes to the new task, which is therefore spared like that holder (``sparing.py``).
+
 The policy belongs to the submission, and the stored task has a plain unique key. Workers of any release can therefore
 run the task, and a retry or rerun of it cannot cancel a newer one.
 
@@ -90,13 +93,17 @@ def check_submitter(ctx: ApplyContext, raws: Sequence[bytes], submitter: bytes) 
     return None
 
 
-def cancel_holders(ctx: ApplyContext, spec: Spec) -> None:
-    """Cancel the holders of a validated task's key. Call this just before creating the task, which then waits."""
+def cancel_holders(ctx: ApplyContext, spec: Spec) -> list[bytes]:
+    """Cancel the holders of a validated task's key, and return their IDs. Call this just before creating the task."""
     assert spec.unique is not None
+    cancelled = []
     for id in stopping_holders.list_holders(ctx.txn, keys.hash_key(spec.unique[0])):
         holder = must_load(ctx, id)
-        withdrawals.record(ctx, holder, successor=spec.id)
-        cancel_task(ctx, holder, limits.CANCEL_GRACE_MS_DEFAULT)
+        if not stopping_holders.is_compensation(ctx.txn, holder):
+            withdrawals.record(ctx, holder, successor=spec.id)
+            cancel_task(ctx, holder, limits.CANCEL_GRACE_MS_DEFAULT)
+            cancelled.append(id)
+    return cancelled
 
 
 def _find_obstacle(
