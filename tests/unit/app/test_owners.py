@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from tq import App, Debounce, Fatal, Finished, InvalidRequest, Retry, group, sleep, step
+from tq import App, Debounce, Fatal, Finished, InvalidRequest, Retry, Unique, group, sleep, step
 from tq.model.owners import owner_of
 from tq.testing import memory_broker
 
@@ -189,7 +189,44 @@ def test_a_coroutines_cleanup_is_spared_without_an_owner(app, broker, runtime, k
     job = broker.client.cancel_where(tag="t")
     assert (job.done, job.spared, job.failed) == (1, 1, 0)
     assert (states(broker, "notify"), states(broker, "refund")) == (["cancelled"], ["scheduled"])
-    assert broker.client.cancel_where(tag="t", type="refund").done == 1
+    assert broker.client.cancel_where(tag="t", type="refund").spared == 1
+
+
+@pytest.mark.parametrize("starter", ["hook", "finally"])
+def test_a_spared_loop_is_reported_with_a_remedy_that_stops_it(app, broker, starter, caplog):
+    @app.task(name="poll", tags=["feed 1"], delay=60)
+    def poll() -> None:
+        if starter == "finally":
+            in_finally(poll.submit, lambda: None)
+
+    @app.on_finished(poll, states=["completed"], queue="hooks", name="hook")
+    def hook(task: Finished[None]) -> None:
+        if starter == "hook":
+            poll.submit()
+
+    broker.run(app)
+    poll.submit()
+    broker.advance(200)
+    assert broker.client.cancel_where(tag="feed 1").spared == 1
+    assert "tq list --tag 'feed 1' --state live" in caplog.text
+    broker.client.cancel_many([task.id for task in broker.client.list_all(tag="feed 1", state="live")])
+    broker.advance(200)
+    assert sorted(states(broker, "poll")) == ["cancelled", *["completed"] * 3]
+
+
+@pytest.mark.parametrize(("first", "is_spared"), [("acme", False), ("bolt", True), ("cleanup", True)])
+def test_a_superseding_task_is_spared_like_the_work_that_it_replaces(app, broker, first, is_spared):
+    index = declare(app, "index", unique=Unique("k", overlap="cancel"), delay=300)
+    cleanup = app.task(name="cleanup", owner="acme")(lambda: in_finally(index.submit, lambda: None))
+    broker.run(app)
+    (cleanup if first == "cleanup" else index.options(owner=first)).submit()
+    broker.advance(10)
+    for _ in range(2):
+        handle = index.options(owner="acme").submit()
+    assert broker.client.cancel_where(tag=ACME).spared == is_spared
+    broker.advance(600)
+    assert handle.status().state == ("completed" if is_spared else "cancelled")
+    assert states(broker, "index").count("completed") == is_spared
 
 
 def test_a_purge_by_tag_keeps_a_dead_compensation_but_no_hook(app, broker):
@@ -210,6 +247,7 @@ def test_a_purge_by_tag_keeps_a_dead_compensation_but_no_hook(app, broker):
     order.submit()
     broker.advance(600)
     assert [task.tags for task in broker.client.list_all(type="hook")] == [("t", ACME, "own")]
+    assert broker.client.purge_where(tag=ACME, type="release").spared == 1
     assert broker.client.purge_where(tag=ACME).spared == 1
     assert (states(broker, "release"), states(broker, "hook")) == (["dead"], [])
 

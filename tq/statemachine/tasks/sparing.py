@@ -6,7 +6,7 @@ Both are marked with tags (``tq/model/owners.py``), so listings show the reason,
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from tq import limits
 from tq.model.enums import FINAL_STATES, HOOK_HEADER, JOB_CANCEL, JOB_PURGE, State, SubmitOutcome
@@ -28,24 +28,15 @@ _ANCESTORS_MAX: Final = 8
 _OWNER_BYTES, _CLEANUP_BYTES, _SHARED_BYTES = map(str.encode, (OWNER_PREFIX, CLEANUP_TAG, SHARED_TAG))
 
 
-class Filter(Protocol):
-    """The parts of a bulk operation's filter that decide what it spares."""
-
-    @property
-    def tag(self) -> str | None: ...
-    @property
-    def type(self) -> str | None: ...
-
-
-def is_spared(ctx: ReadContext, verb: int, task_filter: Filter, task: Task) -> bool:
-    """Return whether a bulk operation by tag must skip a matching task. A filter with a type includes cleanups."""
-    if task_filter.tag is None or format_version.load(ctx.txn) < OWNERS_FORMAT:
+def is_spared(ctx: ReadContext, verb: int, tag: str | None, task: Task) -> bool:
+    """Return whether a bulk operation must skip a matching task. ``tag`` is the one in its filter."""
+    if tag is None or format_version.load(ctx.txn) < OWNERS_FORMAT:
         return False
-    if verb != JOB_CANCEL and (verb != JOB_PURGE or task.state is not State.DEAD or task_filter.type is not None):
+    if verb != JOB_CANCEL and (verb != JOB_PURGE or task.state is not State.DEAD):
         return False
     spec = parse(ctx.txn.get(Table.SPECS, task.id) or b"")  # Matching the tag has already been charged for this read.
     if verb == JOB_CANCEL:
-        return (task_filter.type is None and is_cleanup(spec.tags, dict(spec.headers))) or _is_shared(ctx, task, spec)
+        return is_cleanup(spec.tags, dict(spec.headers)) or _is_shared(ctx, task, spec)
     # A dead cleanup is the only record of a refund that is still due.
     return HOOK_HEADER not in (headers := dict(spec.headers)) and is_cleanup(spec.tags, headers)
 
@@ -88,7 +79,7 @@ def mark_duplicates(ctx: ApplyContext, raws: Sequence[bytes], items: Sequence[An
 
 
 def mark_replacement(ctx: ApplyContext, spec: Spec, replaced_id: bytes) -> None:
-    """Mark a new debounced task, whose outcome the callers of the replaced task receive."""
+    """Mark a new task that does the work of the debounced or superseded task that it has replaced."""
     if spec.tags and ctx.state_format >= OWNERS_FORMAT:
         _mark(ctx, spec.id, parse(_read(ctx, replaced_id)).tags)
 

@@ -66,7 +66,7 @@ def dry_run(
     def check(task: Task) -> tuple[bool, int]:
         ctx = ReadContext(txn)  # Each task gets a whole read budget.
         ctx.undo_cache = undo_cache
-        is_skipped = sparing.is_spared(ctx, verb, task_filter, task) or (
+        is_skipped = sparing.is_spared(ctx, verb, task_filter.tag, task) or (
             verb != JOB_CANCEL and is_protected(ctx, verb, task, is_sparing=is_sparing, is_out_of_order=is_out_of_order)
         )
         return is_skipped, ctx.read_bytes
