@@ -1,9 +1,11 @@
 """A child runs on the release whose result its parent can read, and an undecodable result pauses the parent."""
 
 import enum
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import make_dataclass
+from types import SimpleNamespace
 from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 
 import pydantic
@@ -11,6 +13,7 @@ import pytest
 
 from tests.unit.cli.fake import run
 from tq import App, Workflow, group, sleep, step
+from tq.errors import TaskFailed
 from tq.model import result_hashes
 from tq.serialization.type_hashes import hash_result_type
 from tq.statemachine.table_scan import scan as scan_rows
@@ -221,6 +224,155 @@ def test_diagnostics_show_why_a_running_fallback_worker_failed(broker: Any) -> N
     kept.stop()
     for arguments in (["doctor"], ["explain", handle.id]):
         assert "--fallback" in run(nullcontext(broker.client), *arguments).stdout
+
+
+RECEIVERS = ["plain", "durable", "returned", "returned by a durable task"]
+
+
+def build_receiver(form: str, field: str, runs: list[str]) -> tuple[App, Callable[[], Any]]:
+    """Return an app with a task that receives a parser's result in a queue of its own, and a way to submit both."""
+    app, (Parsed, value) = App(), build_dataclass(field)
+    options: dict[str, Any] = {"name": "receive", "queue": "later"}
+    declare: Any = app.durable_task if "durable" in form else app.task
+
+    @app.task(name="parse", delay=5)
+    def parse() -> Parsed:  # type: ignore[valid-type]
+        return value  # type: ignore[no-any-return]
+
+    def receive(parsed: Parsed) -> None:  # type: ignore[valid-type]
+        runs.append(field)
+
+    async def areceive(parsed: Parsed) -> None:  # type: ignore[valid-type]
+        runs.append(field)
+
+    def receive_all(parsed: list[Parsed]) -> None:  # type: ignore[valid-type]
+        runs.append(field)
+
+    def delegate() -> Workflow[list[Parsed]]:  # type: ignore[valid-type]
+        runs.append(field)
+        return group([parse.task()])
+
+    if form.startswith("returned"):
+        return app, declare(**options)(delegate).submit
+    task = declare(**options)({"async": areceive, "group": receive_all}.get(form, receive))
+    return app, (group([parse.task()]) if form == "group" else parse.task()).then(task).submit
+
+
+def begin_receiver(broker: Any, form: str, runs: list[str]) -> tuple[App, App, Any]:
+    """Let the old release produce a result that is still to be received. Return both releases and the handle."""
+    (old, submit), (new, _) = build_receiver(form, "flagged", runs), build_receiver(form, "flags", runs)
+    workers = [broker.run(old, queues=[queue]) for queue in ("later", "default")]
+    handle = submit()
+    for worker, seconds in zip(workers, (2, 10), strict=True):
+        broker.advance(seconds)
+        worker.stop()
+    return old, new, handle
+
+
+def replay(broker: Any, monkeypatch: pytest.MonkeyPatch, app: App) -> Any:
+    monkeypatch.setitem(sys.modules, "release", SimpleNamespace(__name__="release", app=app))
+    return run(nullcontext(broker.client), "replay", "release")
+
+
+@pytest.mark.roles(app="operator", reason="runs `tq replay`, and resolves a pause")
+@pytest.mark.parametrize(
+    ("form", "remedy"),
+    [(form, "fallback") for form in ("async", "group")]
+    + [(form, remedy) for form in RECEIVERS for remedy in ("fallback", "rollback", "skip", "cancel")],
+)
+def test_a_received_result_that_cannot_be_decoded_pauses_the_task(
+    broker: Any, monkeypatch: pytest.MonkeyPatch, form: str, remedy: str
+) -> None:
+    runs: list[str] = []
+    old, new, handle = begin_receiver(broker, form, runs)
+    if remedy == "fallback":
+        assert [replay(broker, monkeypatch, app).exit_code for app in (old, new)] == [0, 1]
+    worker = broker.run(new)
+    broker.advance(20)
+    assert handle.status().durable_status == "paused"
+    if remedy == "skip":
+        broker.client.resolve(handle.id, "skip")
+        with pytest.raises(TaskFailed, match="cannot be deserialized"):
+            handle.result(timeout=60)
+    elif remedy == "cancel":
+        handle.cancel()
+        broker.advance(20)
+        assert handle.status().state == "cancelled"
+    else:
+        if remedy == "rollback":
+            worker.stop()
+        broker.run(old, fallback=remedy == "fallback")
+        assert (broker.client.wait(handle.id, 120).state, runs) == ("completed", ["flagged"])
+
+
+@pytest.mark.roles(app="operator", reason="runs `tq replay`")
+@pytest.mark.parametrize("form", ["handle", "submit_many", "group", "chain"])
+def test_replay_decodes_the_results_that_a_parent_has_yet_to_await(
+    broker: Any, monkeypatch: pytest.MonkeyPatch, form: str
+) -> None:
+    def build(field: str) -> App:
+        app, (Parsed, value) = App(), build_dataclass(field)
+
+        @app.task(name="parse")
+        def parse(number: int = 0) -> Parsed:  # type: ignore[valid-type]
+            return value  # type: ignore[no-any-return]
+
+        forms: dict[str, Callable[[], Any]] = {
+            "handle": parse.submit,
+            "submit_many": lambda: parse.submit_many([(1,), (2,)])[1],
+            "group": lambda: group([parse.task(1), parse.task(2)]).submit(),
+            "chain": lambda: count.task().then(parse).submit(),
+        }
+
+        @app.task(name="count")
+        def count() -> int:
+            return 1
+
+        @app.durable_task(name="ingest")
+        def ingest() -> None:
+            handle = forms[form]()
+            sleep(3600)
+            handle.result()
+
+        return app
+
+    old, new = build("flagged"), build("flags")
+    broker.run(old)
+    old.tasks["ingest"].submit()
+    broker.advance(10)
+    assert replay(broker, monkeypatch, old).exit_code == 0
+    result = replay(broker, monkeypatch, new)
+    assert (result.exit_code, "cannot decode a result of `parse`" in result.stdout) == (1, True)
+
+
+@pytest.mark.roles(app="operator", reason="runs `tq replay`")
+@pytest.mark.parametrize(
+    ("queue", "is_served", "code"), [("default", True, 0), ("other", False, 0), ("default", False, 1)]
+)
+def test_replay_skips_an_unknown_type_only_if_it_belongs_to_another_app(
+    broker: Any, monkeypatch: pytest.MonkeyPatch, queue: str, is_served: bool, code: int
+) -> None:
+    own, other = Release("own", []).app, App()
+    nap = other.durable_task(name="nap", queue=queue)(lambda: sleep(3600))
+    broker.run(own)
+    worker = broker.run(other)
+    nap.submit()
+    broker.advance(10)
+    if not is_served:
+        worker.stop()
+    assert replay(broker, monkeypatch, own).exit_code == code
+
+
+@pytest.mark.roles(app="operator", reason="runs `tq replay`")
+@pytest.mark.parametrize("form", ["plain", "group", "returned"])
+def test_replay_accepts_a_task_whose_input_is_unfinished(
+    broker: Any, monkeypatch: pytest.MonkeyPatch, form: str
+) -> None:
+    app, submit = build_receiver(form, "flagged", [])
+    broker.run(app)
+    submit()
+    broker.advance(2)
+    assert replay(broker, monkeypatch, app).exit_code == 0
 
 
 def test_the_outage_of_a_pool_hands_no_new_task_to_old_code(broker: Any) -> None:

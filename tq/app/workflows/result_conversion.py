@@ -107,7 +107,13 @@ class ResultConverter:
             with passing_on():
                 return self.decoder.decode(parent.result, parent.content_type, hint)
         except InvalidRequest as error:
-            raise InvalidRequest(f"{prefix}, which cannot be deserialized: {error.message}") from error
+            message = f"{prefix}, which cannot be deserialized: {error.message}"
+            raise InvalidRequest(message, detail={"is_undecodable": True}) from error
+
+
+def is_undecodable(error: BaseException | None) -> bool:
+    """Return whether the error or a cause of it rejects a result that exists, so that other code might accept it."""
+    return isinstance(error, InvalidRequest) and (error.detail.get("is_undecodable") or is_undecodable(error.__cause__))
 
 
 def _accepts_error(hint: Any) -> bool:

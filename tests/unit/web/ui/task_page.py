@@ -19,6 +19,7 @@ def page(
     is_undone: bool = False,
     is_key_held: bool = False,
     permitted: set[str] | None = None,
+    facts: dict[str, Any] | None = None,
     **more: Any,
 ) -> str:
     task = TaskInfo("01a29d3e-7d6b-7d98-84a2-8a4896e2ea61", "t", "q", "dead", 150, **more)
@@ -46,5 +47,5 @@ def page(
         alike=(1, False),
         awaited_signals=[],
         rejected_undos=[["u2", "refund", "this id is taken <"]],
-        facts={"is_undone": is_undone, "is_key_held": is_key_held},
+        facts={"is_undone": is_undone, "is_key_held": is_key_held, **(facts or {})},
     )

@@ -38,3 +38,15 @@ def test_pause_at_an_error_offers_only_another_try() -> None:
     divergence = DivergenceInfo(1, "charge", (), "error", message="`charge` raised NameError at shop.py:7")
     shown = page(permitted={"resolve_task"}, durable_status="paused", reason="diverged", divergence=divergence)
     assert (shown.count("/do/resolve_task"), "NameError at shop.py:7" in shown, "matches" in shown) == (1, True, False)
+
+
+def test_page_does_not_advise_a_fallback_worker_that_is_connected() -> None:
+    connected = {"fallback_workers": ["kept"]}
+    divergence = DivergenceInfo(1, "charge", ("pay",), "blocked")
+    without, untried, failed = [
+        page(facts=facts, durable_status="paused", divergence=divergence)
+        for facts in ({}, connected, connected | {"fallback_mismatch": ["kept", "it calls <ship>"]})
+    ]
+    assert ["--fallback" in shown for shown in (without, untried, failed)] == [True, False, False]
+    assert "kept is connected" in untried
+    assert "kept could not continue the task: it calls &lt;ship&gt;" in failed
