@@ -258,6 +258,7 @@ FILTER: Final[dict[str, Validator]] = {
     "type": NAME,
     "queue": NAME,
     "tag": Name(limits.TAG_CHARS_MAX),
+    "owner": Name(OWNER_CHARS_MAX),
     "id_prefix": String(1, 36, "(-?[0-9a-fA-F]){1,32}-?", "the first hexadecimal digits of a task ID"),
     "id_suffix": String(1, 36, "(-?[0-9a-fA-F]){1,32}-?", "the last hexadecimal digits of a task ID"),
     "key": SingleLine(),
