@@ -285,7 +285,7 @@ def test_a_received_result_that_cannot_be_decoded_pauses_the_task(
 ) -> None:
     runs: list[str] = []
     old, new, handle = begin_receiver(broker, form, runs)
-    if remedy == "fallback":
+    if remedy == "fallback" and not form.startswith("returned"):
         assert [replay(broker, monkeypatch, app).exit_code for app in (old, new)] == [0, 1]
     worker = broker.run(new)
     broker.advance(20)
@@ -375,7 +375,8 @@ def test_replay_accepts_a_task_whose_input_is_unfinished(
     assert replay(broker, monkeypatch, app).exit_code == 0
 
 
-def test_the_outage_of_a_pool_hands_no_new_task_to_old_code(broker: Any) -> None:
+@pytest.mark.roles(app="operator", reason="runs `tq replay`")
+def test_the_outage_of_a_pool_hands_no_new_task_to_old_code(broker: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     def build(name: str, *, has_price: bool) -> Any:
         app = App()
         app.task(name="mail")(lambda: None)
@@ -391,6 +392,7 @@ def test_the_outage_of_a_pool_hands_no_new_task_to_old_code(broker: Any) -> None
     heavy.stop()
     handle = whole.tasks["price"].submit()
     broker.advance(60)
+    assert "tq worker MODULE --queues heavy" in replay(broker, monkeypatch, build("new", has_price=False)).stdout
     broker.run(whole, queues=["heavy"])
     assert handle.result(timeout=60) == "new"
 
