@@ -220,6 +220,20 @@ def check_arguments(task: Any, payload: bytes, content_type: str, inputs: list[A
         task.definition.check_payload(payload, content_type, inputs[0])
     except Exception as error:  # noqa: BLE001 - a custom codec can raise anything
         return f"the task does not accept its stored arguments ({error})"
+    try:
+        task._check_inputs(Inputs([*inputs, None]))
+    except Exception as error:  # noqa: BLE001 - a custom codec can raise anything
+        return f"the code cannot decode a result that the task receives from another task ({type(error).__qualname__})"
+    return None
+
+
+def check_result(task: Any, info: Any) -> str | None:
+    """Return why a parent would pause at the result in the ``TaskInfo`` of the app's ``task``, or None."""
+    try:
+        task.decode(info)
+    except Exception as error:  # noqa: BLE001 - a custom codec can raise anything
+        cause = f"the code cannot decode a result of `{info.type}` ({type(error).__qualname__})"
+        return f"{cause}, so the task pauses if it waits for that result"
     return None
 
 
