@@ -12,6 +12,7 @@ from typing import Any, Final
 from tq import limits
 from tq.errors import InvalidRequest
 from tq.model.enums import DEFAULT_ATTEMPTS_HEADER
+from tq.model.owners import is_inherited, owner_of
 from tq.model.task_spec import FIELD_OF, Spec, encode_with, options_of, parse
 
 EXPLICIT_HEADER: Final = "tq-explicit"
@@ -40,7 +41,7 @@ KEY_MARK: Final = " "
 
 _UNSET: Final = Spec(bytes(limits.ID_BYTES), "", b"")
 DEFAULT_QUEUE: Final = _UNSET.queue
-_FIELDS: Final = PUBLISHED | {"delay": ("delay_ms", "not_before_ms"), "tags": ("tags",), "headers": ("headers",)}
+_FIELDS: Final = PUBLISHED | {"delay": ("delay_ms", "not_before_ms"), "tags": (), "owner": (), "headers": ("headers",)}
 _NUMBERS: Final = {Spec._fields[index]: option for option, index in FIELD_OF.items()}
 
 
@@ -137,6 +138,10 @@ def pin_queue(raw: bytes, queue: str) -> bytes:
 
 def _has(spec: Spec, option: str, numbers: Collection[int] = ()) -> bool:
     """Return whether a task sets an option. ``numbers`` are those in its encoding, even with a default value."""
+    if option == "owner":
+        return owner_of(spec.tags) is not None
+    if option == "tags":
+        return not all(map(is_inherited, spec.tags))
     for name in _FIELDS[option]:
         if getattr(spec, name) != getattr(_UNSET, name) or _NUMBERS.get(name) in numbers:
             return True

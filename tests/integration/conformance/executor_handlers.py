@@ -101,8 +101,8 @@ PLAIN = [echo, nothing, number, fails, exits, gives_up, verdict, context, variab
 def hold(payload: bytes, ctx: Context) -> bytes:
     """Create the file named by the payload and wait to be stopped. Then write the stop reason to the file."""
     path = Path(payload.decode())
-    path.touch()
     try:
+        path.touch()  # The stop can arrive as soon as the file exists.
         while True:
             threading.Event().wait(0.01)  # A synchronous handler can be interrupted here.
             if ctx.cancelled and not can_interrupt():  # An embedded worker's handler must stop itself.

@@ -3,7 +3,7 @@
 from tq import App, Retry
 
 ENTRY_POINTS = ("app", "client", "cli", "http", "grpc", "schedule", "outbox")
-KEYS = ("unique", "order_key", "fair_key", "concurrency_key", "rate_key")
+KEYS = ("unique", "order_key", "fair_key", "concurrency_key", "rate_key", "owner")
 FORMS = ("fixed", "computed", "delayed-undo")
 
 

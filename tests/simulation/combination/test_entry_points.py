@@ -21,6 +21,7 @@ from tq import App, Client
 from tq.calls.options import DECLARATION_OPTIONS, EXECUTION_OPTIONS
 from tq.contrib.django import options, task_options
 from tq.contrib.outbox import Relay, create_tables
+from tq.model.owners import is_inherited, owner_of
 from tq.model.task_spec import parse
 from tq.statemachine.tasks.task import unpack
 from tq.store.lmdb_store import LmdbStore
@@ -31,7 +32,7 @@ __all__ = ["django_site", "shared_sandbox"]
 
 JSON = "application/json"
 WAIT_S = 60
-NEVER_PUBLISHED = {"delay", "tags", "headers"}
+NEVER_PUBLISHED = {"delay", "tags", "headers", "owner"}
 NEEDED_BEFORE_A_CLAIM = {"unique", "order_key", "fair_key"}
 OPTIONS = DECLARATION_OPTIONS - EXECUTION_OPTIONS - {"concurrency", "rate"}  # Those two are checked with their keys.
 
@@ -50,7 +51,8 @@ def find_missing(txn, id, name):
         "result_ttl": spec.result_ttl_ms == 700_000,
         "undo_after": spec.undo_after_ms == 600_000,
         "delay": spec.delay_ms == 10,
-        "tags": spec.tags == (name,),
+        "tags": tuple(tag for tag in spec.tags if not is_inherited(tag)) == (name,),
+        "owner": owner_of(spec.tags) == name,
         "headers": ("team", "billing") in spec.headers,
         "unique": name in (spec.unique or ()),
         "order_key": spec.order_key == name,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.statemachine.generator import QUEUES, TYPES, UNIQUE_KEYS
-from tests.simulation.statemachine.test_model_everything import ModelledCleanupGenerator, ModelledGenerator, run
+from tests.simulation.statemachine.modelled_runs import ModelledCleanupGenerator, ModelledGenerator, run
 from tq.model.task_spec import UNIQUE_CANCEL, encode
 from tq.statemachine import commands as c
 from tq.statemachine.tasks import superseding

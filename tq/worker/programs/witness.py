@@ -38,8 +38,8 @@ def main() -> None:
 
 def _take_signal(number: int) -> int:
     """Consume a pending signal, and return its sender."""
-    if hasattr(signal, "sigwaitinfo"):  # macOS lacks it.
-        return signal.sigwaitinfo([number]).si_pid
+    if wait_with_sender := getattr(signal, "sigwaitinfo", None):  # macOS lacks it, and this program cannot import tq.
+        return int(wait_with_sender([number]).si_pid)
     signal.sigwait([number])
     return UNKNOWN_SENDER
 
