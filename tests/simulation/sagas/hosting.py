@@ -22,6 +22,10 @@ BUGS = ("start", "step", "end")
 LATENCY_S_MAX = 8  # Shorter than the lease, which is the bound of the guarantee.
 
 
+class UnlockError(ConnectionError):
+    pass
+
+
 class Effect(NamedTuple):
     verb: str
     path: str
@@ -103,7 +107,7 @@ class Hosting:
         async def unlock(path: str) -> None:
             await asyncio.sleep(0.1)
             if outages.random() < 0.1:
-                raise ConnectionError
+                raise UnlockError
             provider.apply_now("unlock", path)
 
         @app.task(name="configure", **tagged)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import groupby
 
-from tests.simulation.sagas.hosting import Effect, key_of, order_of
+from tests.simulation.sagas.hosting import Effect, UnlockError, key_of, order_of
 from tq.client.models import TaskInfo
 
 
@@ -14,7 +14,13 @@ def find_violations(tasks: list[TaskInfo], ledger: list[Effect]) -> Iterator[tup
     failed_undos = {task.tags[0] for task in tasks if task.type == "delete" and task.state != "completed"}
     for saga in tasks:
         verbs = [verb for verb, path in ledger if saga.type == "saga" and path == saga.tags[0]]
-        if "enter" in verbs and ("unlock" not in verbs or "enter" in verbs[verbs.index("unlock") :]):
+        # As in Python, the error of the `finally` block becomes the task's own, and it can use up the attempts.
+        has_failed_to_unlock = saga.reason == "attempts" and saga.error[0].endswith(UnlockError.__name__)
+        if "unlock" in verbs:
+            is_locked = "enter" in verbs[verbs.index("unlock") :]
+        else:
+            is_locked = "enter" in verbs and not has_failed_to_unlock
+        if is_locked:
             yield "locked", f"the {saga.state} saga {saga.tags[0]} has the effects {verbs}"
         if saga.type != "saga" or saga.state == "completed":
             continue
