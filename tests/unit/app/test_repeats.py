@@ -121,7 +121,7 @@ def test_a_batch_keeps_the_outcomes_of_its_other_tasks(broker, monkeypatch):
     def fail(*args):
         raise BrokerUnavailable("no response")
 
-    monkeypatch.setattr(client_repeats, "_read_headers", fail)
+    monkeypatch.setattr(client_repeats, "_read_task", fail)
     assert [item.outcome for item in submit("newer")] == ["created", "not_done", "not_done", "invalid"]
 
 
