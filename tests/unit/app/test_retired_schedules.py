@@ -222,7 +222,6 @@ def test_replay_lists_the_schedules_that_the_code_drops(cluster, monkeypatch, ap
     cluster.start("old", app_name=app_name)
     if is_paused:
         cluster.broker.client.pause_cron("old")
-    monkeypatch.setattr("tq.worker.logs.console.configure_logging", lambda *_: None)  # It affects the whole process.
     monkeypatch.setitem(sys.modules, "next_release", module := ModuleType("next_release"))
     module.app = cluster.build("new", app_name="shop")
     result = run(nullcontext(cluster.broker.client), "replay", "next_release", "--output", "json")

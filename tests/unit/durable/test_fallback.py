@@ -446,7 +446,6 @@ def test_replay_fails_until_it_can_be_stopped(shop: Shop, monkeypatch: pytest.Mo
 
     old, new = shop.release("old", "charge"), shop.release("new", "pay")
     monkeypatch.setitem(sys.modules, "next_release", SimpleNamespace(__name__="next_release", app=new.app))
-    monkeypatch.setattr("tq.worker.logs.console.configure_logging", lambda *_: None)  # It affects the whole process.
     dropped = old.app.task(name="survey")(lambda: None)
     shop.begin(old, count=1)
     assert replay() == (1, False)

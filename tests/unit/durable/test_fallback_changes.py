@@ -84,7 +84,6 @@ class Cluster:
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
-    monkeypatch.setattr("tq.worker.logs.console.configure_logging", lambda *_: None)  # It affects the whole process.
     with memory_broker() as broker:
         yield Cluster(broker, monkeypatch)
 
