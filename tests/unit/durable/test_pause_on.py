@@ -213,7 +213,7 @@ def test_unfit_result_of_a_returned_workflow_pauses() -> None:
         worker.stop()
         worker = broker.run(build(dict[str, str]))
         broker.advance(2 * HOUR)
-        assert handle.status().divergence.cause == "error"
+        assert handle.status().divergence.cause == "unreadable-input"
         worker.stop()
         broker.run(app)
         assert handle.result() == [1]
