@@ -160,7 +160,8 @@ class _Tracker:
                 return original(command)
             quoted, program = shlex.quote(os.fsdecode(command)), programs.begin()
             # The system reports only the environment with which a program has started, so the shell replaces itself.
-            status = original(f"export {marks.VARIABLE}={program.mark}; exec /bin/sh -c {quoted} sh")
+            export = shlex.join(["export", f"{marks.VARIABLE}={program.mark}"])
+            status = original(f"{export}; exec /bin/sh -c {quoted} sh")
             programs.on_exited(program, status)
             return status
 
