@@ -10,8 +10,8 @@ Any other holder's work passes to the new task, which is therefore spared like t
 The policy belongs to the submission, and the stored task has a plain unique key. Workers of any release can therefore
 run the task, and a retry or rerun of it cannot cancel a newer one.
 
-A holder must be in the new task's queue. Whoever may submit to a queue may also cancel its tasks, so this rule covers
-restricted API keys on every route, including the schedules and compensations that the broker submits for them later.
+A holder must be in the new task's queue, because the permission to submit to a queue includes cancelling its tasks. The
+rule thus covers restricted API keys on every route, including the schedules and compensations that the broker submits.
 """
 
 from __future__ import annotations
