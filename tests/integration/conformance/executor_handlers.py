@@ -1,7 +1,5 @@
 """The handlers that the conformance suite runs on every executor. Child processes import this module."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The real disk and the simulated disk must behave identically, including their errors."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 import tempfile

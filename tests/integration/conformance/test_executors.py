@@ -3,8 +3,6 @@
 The handlers are in ``executor_handlers.py``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The LMDB store and the in-memory store must behave identically."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
