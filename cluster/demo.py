@@ -6,8 +6,6 @@ with status 1 if the total differs from that of a plain loop. In a terminal, the
 that you can explore the web UI. The demo removes all of its processes and files when it exits.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -1,7 +1,5 @@
 """The demo's tasks, and an example of a task module. Run them with ``tq worker cluster.demo_tasks``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

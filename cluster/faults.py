@@ -1,7 +1,5 @@
 """Fault injection for the nodes of ``make cluster``, for example ``python -m cluster.faults kill leader``."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ It is read from a file such as ``three.toml``. The generated files go in the clu
 data and logs. Writing them again replaces the configuration files but keeps the data and the secret.
 """
 
-from __future__ import annotations
-
 import os
 import tomllib
 import uuid

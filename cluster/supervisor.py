@@ -1,7 +1,5 @@
 """Runs a local cluster with the supervisor of ``tq dev``, and adds the faults that ``faults.py`` requests."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

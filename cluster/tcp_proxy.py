@@ -8,8 +8,6 @@ healed. A route can also have its connections reset or its traffic delayed.
 The proxy runs its own event loop in a background thread. All methods are thread-safe.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable

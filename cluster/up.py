@@ -4,8 +4,6 @@ One process supervises the nodes, as in ``tq dev --nodes 3`` (``supervisor.py``)
 cluster's directory, which contains its process ID. ``--background`` starts that process in its own session.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Build hook that records the source commit in a wheel or source archive, for ``tq/revision.py`` to read."""
 
-from __future__ import annotations
-
 import os
 import runpy
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Settings for the whole test suite, which pytest-xdist runs in several worker processes."""
 
-from __future__ import annotations
-
 import fcntl
 import gc
 import logging

@@ -1,7 +1,5 @@
 """``python -m tq``, which runs the ``tq`` command even if its script is not on the path."""
 
-from __future__ import annotations
-
 from tq.cli import program
 
 if __name__ == "__main__":

@@ -5,8 +5,6 @@ Codes are part of the protocol and never change their meaning. An error is seria
 raises the class that is registered here for its code.
 """
 
-from __future__ import annotations
-
 import reprlib
 from sys import maxsize
 from typing import Any, ClassVar, Literal

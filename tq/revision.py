@@ -7,8 +7,6 @@ start, because the checkout may be at another commit later, but they do not wait
 The build runs this file on its own, so it must not import anything from tq.
 """
 
-from __future__ import annotations
-
 import subprocess
 import threading
 from collections.abc import Callable

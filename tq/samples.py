@@ -7,8 +7,6 @@
   retries it after a second.
 """
 
-from __future__ import annotations
-
 import math
 
 from tq.verdicts import Fatal, RetryAfter, Stopped

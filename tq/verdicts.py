@@ -3,8 +3,6 @@
 Any other exception fails the attempt. The task is then retried after its backoff, if it has attempts left.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final, Protocol, runtime_checkable
 

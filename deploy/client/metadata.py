@@ -1,7 +1,5 @@
 """Metadata hook that gives ``tq-client`` a subset of tq's dependencies."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Build hook that rejects source archives, which would lack the code and the metadata in the repository's root."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface

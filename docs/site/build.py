@@ -4,8 +4,6 @@ The pages link to each other and to source files by their paths in the repositor
 its configuration file, so this script copies the pages and the files that they link to into one, with the same layout.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The repository's text files and documentation pages."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

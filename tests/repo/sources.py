@@ -1,7 +1,5 @@
 """A parser that lists the imports and names that a source file uses."""
 
-from __future__ import annotations
-
 import ast
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -1,7 +1,5 @@
 """docs/reference/api/ has an entry for every name that users call, with a docstring for the site to display."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from pkgutil import resolve_name

@@ -1,7 +1,5 @@
 """The dependencies of ``tq-client`` (deploy/client/pyproject.toml) are enough to submit tasks."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import subprocess

@@ -1,7 +1,5 @@
 """Repository conventions: rules for tests, links and paths in the documentation, and make targets."""
 
-from __future__ import annotations
-
 import ast
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The guard that keeps tests away from tq's default ports."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

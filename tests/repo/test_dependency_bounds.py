@@ -5,8 +5,6 @@ tq needs directly or indirectly. With ``TQ_RESOLVE=1``, pip resolves tq and tq-c
 minutes and needs the network.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 ``tests/integration/typing/wrong_hidden.py`` confirms with mypy and pyright that such members are invisible.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

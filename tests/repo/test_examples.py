@@ -1,7 +1,5 @@
 """Run the examples in docs/guides/testing.md and the projects in docs/examples."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import os
 import re

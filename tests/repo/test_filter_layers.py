@@ -1,7 +1,5 @@
 """Every task filter exists in every layer. See "Adding a task filter" in ``docs/internals/extending.md``."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from typing import Any

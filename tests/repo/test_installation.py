@@ -1,7 +1,5 @@
 """tq is not on a package index, so installing it by name could fetch somebody else's package."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The checks that protect stored data must also run under ``python -O``, which removes ``assert`` statements."""
 
-from __future__ import annotations
-
 import ast
 
 from tests.repo.files import ROOT

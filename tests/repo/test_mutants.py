@@ -1,7 +1,5 @@
 """The mutations match the source, their recorded tests exist, and ``make mutants`` counts only real catches."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -4,8 +4,6 @@ mypy knows which names each platform has, but needs half a minute per platform f
 ``tq/portability/`` and a list of the names that the other modules use. ``make platforms`` runs the complete check.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The reference page lists every function, hook and signal handler that tq replaces in its process."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

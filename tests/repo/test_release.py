@@ -1,7 +1,5 @@
 """The conditions that block a release. ``make release`` itself tests the built packages."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 

@@ -1,7 +1,5 @@
 """The functions that the code tours name run on those paths, in a real client, broker and worker."""
 
-from __future__ import annotations
-
 import re
 import sys
 

@@ -1,7 +1,5 @@
 """Extraction of tar archives for tests."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

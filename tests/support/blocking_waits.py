@@ -1,7 +1,5 @@
 """Waits with which a task deliberately keeps its slot."""
 
-from __future__ import annotations
-
 from tq import Client, TaskHandle
 
 

@@ -1,7 +1,5 @@
 """A certificate authority for tests, which writes its certificates to a directory."""
 
-from __future__ import annotations
-
 import itertools
 import ssl
 from pathlib import Path

@@ -3,8 +3,6 @@
 A runner that loses tests would otherwise look like a runner whose tests all pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Corrupts the store of a stopped or paused node, as a faulty disk would."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import random

@@ -1,7 +1,5 @@
 """A pytest plugin that fails a test if it or a Python subprocess binds a default port outside its own namespace."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Runs a module's app in either kind of worker, so that one test can cover both."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

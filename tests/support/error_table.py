@@ -1,7 +1,5 @@
 """Errors that a step can raise, with what a task reads from them. Released versions run this table too."""
 
-from __future__ import annotations
-
 import copy
 import datetime
 import smtplib

@@ -3,8 +3,6 @@
 Every warning fails unless it is listed here, so a new warning is checked against the manual without being registered.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Explanations and problems, as their readers see them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq.diagnosis.findings import Problem

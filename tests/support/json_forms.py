@@ -1,7 +1,5 @@
 """Writes values in the forms that earlier releases have stored."""
 
-from __future__ import annotations
-
 from tq import JsonCodec
 from tq.serialization.json_options import JsonOptions
 

@@ -1,7 +1,5 @@
 """A real MariaDB server with its default limits, which listens on a Unix socket in a temporary directory."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """A real PostgreSQL server for tests, which listens on a Unix socket in a temporary directory."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Lookup of the external programs that some tests need."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """Selects the tests that ``make release`` runs instead of CI, which has 50 minutes. They get the ``release`` marker."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.upgrade.released import PREVIOUS, Release

@@ -8,8 +8,6 @@ to queues. The simulation's own ``client`` stands for the administrator. A test 
     @pytest.mark.no_keys(reason="reads a field that restricted keys do not receive")
 """
 
-from __future__ import annotations
-
 import string
 from collections.abc import Iterator
 from typing import Any

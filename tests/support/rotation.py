@@ -1,7 +1,5 @@
 """Divides tests into shares, of which CI runs one for each commit. A release runs all of them."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.revision import revision

@@ -1,7 +1,5 @@
 """Reads the received snapshot that is waiting to be installed."""
 
-from __future__ import annotations
-
 from tq.raft.snapshots import find_pending_id, read_verified
 from tq.system import Disk
 

@@ -1,7 +1,5 @@
 """Passes an error through a step, so that a test can compare its copies with the original."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ Log entries after the store's last checkpoint are applied in a transaction that 
 stays unchanged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import Any

@@ -8,8 +8,6 @@
 A test's location determines its suite, so a new test needs no entry anywhere.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Creates the kinds of step histories that tasks began until 0.15.0, and that workers still continue."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

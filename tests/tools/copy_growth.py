@@ -4,8 +4,6 @@ Run it as ``python -m tests.tools.copy_growth``. Tasks are submitted, claimed an
 does not depend on the machine's speed.
 """
 
-from __future__ import annotations
-
 import random
 import tempfile
 from contextlib import closing

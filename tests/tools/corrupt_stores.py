@@ -8,8 +8,6 @@ or through ``tq doctor``.
 A page that reverts to older contents has valid checksums. Harm from such a fault is counted, but does not fail the run.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

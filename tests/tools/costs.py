@@ -4,8 +4,6 @@ Run it with ``make test-costs``. CPU time, unlike wall time, hardly depends on w
 The allowances are multiples of the median test's cost, so that the list hardly depends on the processor either.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import sys

@@ -3,8 +3,6 @@
 The integrations are not installed, because their own requirements would raise the lowest versions.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

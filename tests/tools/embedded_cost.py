@@ -1,7 +1,5 @@
 """Measures the memory, disk space and CPU time of an idle embedded queue: ``python -m tests.tools.embedded_cost``."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from pathlib import Path

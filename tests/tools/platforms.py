@@ -4,8 +4,6 @@ It runs mypy on all of tq for each platform, and checks that every dependency ha
 CI, which runs the cheaper check in ``tests/repo/test_platforms.py``.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -5,8 +5,6 @@ size in the temporary directory, and deletes its data afterwards. It exits with 
 or if a submission takes longer than after the failure of a leader's machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

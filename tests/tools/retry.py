@@ -5,8 +5,6 @@ A race in tq also passes on a retry, so retried tests are listed, and only ``RET
 ``TQ_RETRIED_TESTS`` names a file, the list is kept there and the limit applies to all runs that share the file.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -3,8 +3,6 @@
 Run it as ``python -m tests.tools.sizing --output docs/operations/sizing.md``.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

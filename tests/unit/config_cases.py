@@ -1,7 +1,5 @@
 """Invalid configuration files, and helpers that load them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

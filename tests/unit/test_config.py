@@ -1,7 +1,5 @@
 """Configuration loading: precedence, origins, validation, and the examples in docs/reference/configuration.md."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Errors survive serialization, and each has a unique, stable code."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq import errors

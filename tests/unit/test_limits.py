@@ -1,7 +1,5 @@
 """The limits of the protocol, the log and the store are consistent with each other."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The complete wording of configuration errors. Other tests check only their values and setting names."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from syrupy.assertion import SnapshotAssertion

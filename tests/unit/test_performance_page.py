@@ -1,7 +1,5 @@
 """The statistics behind the published capacity figures."""
 
-from __future__ import annotations
-
 import re
 from math import inf
 

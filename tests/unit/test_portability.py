@@ -1,7 +1,5 @@
 """The branches for macOS and Windows, run on Linux with ``sys.platform`` and single system calls replaced."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Detection of the source commit. Each test runs a copy of revision.py on its own, as a build does."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import shutil

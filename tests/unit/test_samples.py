@@ -1,7 +1,5 @@
 """The sample handlers."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

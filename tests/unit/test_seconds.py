@@ -1,7 +1,5 @@
 """Every public option that takes seconds also takes a ``timedelta``, with the same effect."""
 
-from __future__ import annotations
-
 import inspect
 import socket
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The soak test tells a leak from the normal variation of a measurement."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.tools.soak.growth import find_growth

@@ -1,7 +1,5 @@
 """The real clock, randomness and disk. tests/integration/conformance/test_disk.py compares the simulated disk."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

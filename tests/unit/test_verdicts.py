@@ -1,7 +1,5 @@
 """The exceptions that handlers raise to control retries."""
 
-from __future__ import annotations
-
 import copy
 import math
 import pickle

@@ -6,8 +6,6 @@ A durable task records the order in its step history, so that a replay yields th
 waits.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress

@@ -10,21 +10,20 @@ thread is abandoned and exits within a second. A task can start thousands of chi
 requests share a limited number of threads.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy import anyio
+lazy from anyio import lowlevel, to_thread
 
 from tq.client.blocking_warning import call_for_coroutine
 from tq.client.operations.outbox import SUBMIT_METHODS
 from tq.client.sync_client import Client
 from tq.worker.context import CURRENT
-
-if TYPE_CHECKING:
-    from tq.client.async_client import AsyncClient
+lazy from tq.client.async_client import AsyncClient
 
 REQUEST_THREADS_MAX: Final = 32  # Per event loop of a worker, where one task may start thousands of short requests.
 SHORT_METHODS: Final = SUBMIT_METHODS | {
@@ -65,8 +64,6 @@ class AsyncClients:
 
     async def enter(self, client: AsyncClient) -> None:
         """Open a client and make it the current one for this event loop."""
-        import anyio
-
         await client.__aenter__()
         # Store the ID of the calling task too, so that `exit` can close the client that its caller opened.
         self._by_thread.setdefault(threading.get_ident(), []).append((anyio.get_current_task().id, client))
@@ -76,8 +73,6 @@ class AsyncClients:
 
         If it opened none, close the most recent one, because on asyncio a different task may exit the block.
         """
-        import anyio
-
         thread = threading.get_ident()
         entries = self._by_thread[thread]
         task_id = anyio.get_current_task().id
@@ -100,16 +95,13 @@ async def call_in_thread[T](function: Callable[[], T], *, is_short: bool = False
 
     Only the short requests of tasks share ``REQUEST_THREADS_MAX``. Other calls are not limited.
     """
-    import anyio
-    import anyio.to_thread
-
     # Setting this event interrupts the client's wait, which frees the thread after a cancellation.
     abandoned = threading.Event()
     call = partial(call_for_coroutine, abandoned, function)
     is_limited = is_short and CURRENT.get(None) is not None
     limiter = _shared_limiter() if is_limited else anyio.CapacityLimiter(math.inf)
     try:
-        result: T = await anyio.to_thread.run_sync(call, abandon_on_cancel=True, limiter=limiter)
+        result: T = await to_thread.run_sync(call, abandon_on_cancel=True, limiter=limiter)
         return result
     finally:
         abandoned.set()
@@ -117,8 +109,6 @@ async def call_in_thread[T](function: Callable[[], T], *, is_short: bool = False
 
 def _shared_limiter() -> Any:
     """Return the running event loop's limit on concurrent request threads, and create it on first use."""
-    import anyio
-
     variable = _limiter_variable()
     if variable.get(None) is None:
         variable.set(anyio.CapacityLimiter(REQUEST_THREADS_MAX))
@@ -128,6 +118,4 @@ def _shared_limiter() -> Any:
 @cache
 def _limiter_variable() -> Any:
     """Return the variable that holds each event loop's thread limiter. It is created lazily, to import anyio late."""
-    import anyio.lowlevel
-
-    return anyio.lowlevel.RunVar[Any]("tq_request_threads")
+    return lowlevel.RunVar[Any]("tq_request_threads")

@@ -1,7 +1,5 @@
 """The worker's side of ``continue_as_new``, which ends the current run and restarts the task with new arguments."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """``first``, which waits for the earliest of several promises, tasks, signals and timers."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Generator, Sequence
 from datetime import datetime, timedelta

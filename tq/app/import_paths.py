@@ -4,8 +4,6 @@ A process pool pickles objects. Apps and tasks hold connections and functions th
 to be, because the other process can import the same module. They are therefore pickled by reference, like functions.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from operator import attrgetter

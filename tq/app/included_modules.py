@@ -3,8 +3,6 @@
 The app cannot import them when it is created, because they import the module that is creating it.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable, Iterable, Iterator
 from types import ModuleType

@@ -3,8 +3,6 @@
 A library stays unloaded, which is the usual purpose of a lazy import.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Iterable

@@ -3,11 +3,9 @@
 Outside a worker, a step calls its function and stores nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from typing import TYPE_CHECKING, Any, Concatenate, Never, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Never, Protocol, cast, overload
 
 from tq.app.task import BoundTask
 from tq.attempt.programming_errors import misplaced_call_error
@@ -26,11 +24,6 @@ from tq.util.event_loop import is_async_callable
 from tq.util.running_task import CURRENT_STEP
 from tq.util.seconds import Seconds
 from tq.worker.context import CURRENT, AttemptContext, current
-
-P = ParamSpec("P")
-Q = ParamSpec("Q")
-R = TypeVar("R")
-S = TypeVar("S")
 
 
 class _DeclaredStep[**P, R](BaseStep[P, R]):
@@ -76,7 +69,7 @@ class _DeclaredStep[**P, R](BaseStep[P, R]):
         return standalone_context(self.identity.name)
 
 
-class Step(_DeclaredStep[P, R], BlockingStep[P, R]):
+class Step[**P, R](_DeclaredStep[P, R], BlockingStep[P, R]):
     """A step that wraps a ``def`` function. Call it with the function's arguments."""
 
     if TYPE_CHECKING:
@@ -85,15 +78,19 @@ class Step(_DeclaredStep[P, R], BlockingStep[P, R]):
         @overload
         def __get__(self, instance: None, owner: type | None = None) -> Any: ...
         @overload
-        def __get__(self: Callable[Concatenate[S, Q], R], instance: S, owner: type | None = None) -> Step[Q, R]: ...
+        def __get__[S, **Q](
+            self: Callable[Concatenate[S, Q], R], instance: S, owner: type | None = None
+        ) -> Step[Q, R]: ...
         @overload
-        def __get__(self: Callable[Concatenate[S, Q], R], instance: object, owner: type | None = None) -> Any: ...
+        def __get__[S, **Q](
+            self: Callable[Concatenate[S, Q], R], instance: object, owner: type | None = None
+        ) -> Any: ...
         @overload
         def __get__(self: Callable[[], R], instance: object, owner: type | None = None) -> Any: ...
         def __get__(self, instance: object, owner: type | None = None) -> Any: ...
 
 
-class AsyncStep(_DeclaredStep[P, R], AwaitedStep[P, R]):
+class AsyncStep[**P, R](_DeclaredStep[P, R], AwaitedStep[P, R]):
     """A step that wraps an ``async def`` function. Call it with the function's arguments, and await the result."""
 
     if TYPE_CHECKING:
@@ -101,11 +98,11 @@ class AsyncStep(_DeclaredStep[P, R], AwaitedStep[P, R]):
         @overload
         def __get__(self, instance: None, owner: type | None = None) -> Any: ...
         @overload
-        def __get__(
+        def __get__[S, **Q](
             self: Callable[Concatenate[S, Q], Coroutine[Any, Any, R]], instance: S, owner: type | None = None
         ) -> AsyncStep[Q, R]: ...
         @overload
-        def __get__(
+        def __get__[S, **Q](
             self: Callable[Concatenate[S, Q], Coroutine[Any, Any, R]], instance: object, owner: type | None = None
         ) -> Any: ...
         @overload
@@ -118,13 +115,13 @@ class StepDecorator(Protocol):
 
     # Without this overload, pyright would take a `def` function that returns `Any` for a coroutine function.
     @overload
-    def __call__(self, function: Callable[P, Never], /) -> Step[P, Any]: ...  # type: ignore[overload-overlap]
+    def __call__[**P](self, function: Callable[P, Never], /) -> Step[P, Any]: ...  # type: ignore[overload-overlap]
 
     @overload
-    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncStep[P, R]: ...  # type: ignore[overload-overlap]
+    def __call__[**P, R](self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncStep[P, R]: ...  # type: ignore[overload-overlap]
 
     @overload
-    def __call__(self, function: Callable[P, R], /) -> Step[P, R]: ...
+    def __call__[**P, R](self, function: Callable[P, R], /) -> Step[P, R]: ...
 
 
 @overload

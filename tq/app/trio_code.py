@@ -5,8 +5,6 @@ the task can reach imports trio, because that code may catch trio's errors. Libr
 import trio although they also run on asyncio. An error that trio raises there pauses the task instead of failing it.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re
@@ -16,16 +14,14 @@ from importlib.util import find_spec
 from pathlib import Path
 from traceback import walk_tb
 from types import FunctionType, ModuleType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tq.calls.definition import Definition
 from tq.durable.operations.pauses import pause_if_matched
 from tq.errors import ConfigError
 from tq.util.error_chain import find_causes
 from tq.util.event_loop import current_loop_library
-
-if TYPE_CHECKING:
-    from tq.durable.run import StepLog
+lazy from tq.durable.run import StepLog
 
 _ADVICE: Final = (
     '. This task runs on asyncio. For code that uses trio, use `App(runtime="trio")` or `@app.task(runtime="trio")`.'

@@ -1,7 +1,5 @@
 """Compares the backoff after a failed attempt with the task's deadline, and with its schedule's next run."""
 
-from __future__ import annotations
-
 import enum
 import math
 from typing import NamedTuple

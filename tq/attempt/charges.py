@@ -5,8 +5,6 @@ start. *Settling* a charge corrects that estimate, and frees a step's concurrenc
 only while the attempt holds its lease, so the attempt waits for its settlements before it reports its outcome.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextvars import ContextVar
 from itertools import count

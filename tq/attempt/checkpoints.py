@@ -3,13 +3,14 @@
 The context's channel sends the request and later calls back with the result.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
+lazy import asyncio
+
+lazy import trio
 
 from tq.attempt import forks
 from tq.attempt.inputs import Page
@@ -110,8 +111,6 @@ def create_loop_event() -> tuple[Any, Callable[[Callable[[], None]], object]]:
     Each library is imported only when its loop is running.
     """
     if current_loop_library() == "trio":
-        import trio
-
         thread_id, token = threading.get_ident(), trio.lowlevel.current_trio_token()
 
         def post(function: Callable[[], object]) -> None:
@@ -122,7 +121,6 @@ def create_loop_event() -> tuple[Any, Callable[[Callable[[], None]], object]]:
                 token.run_sync_soon(function)
 
         return trio.Event(), post
-    import asyncio
 
     return asyncio.Event(), asyncio.get_running_loop().call_soon_threadsafe
 

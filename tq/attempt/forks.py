@@ -11,8 +11,6 @@ of the parent's current or next task. Before the handler continues in the fork, 
 - An event loop does not run another step, because it shares its selector with the parent.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys
@@ -21,6 +19,8 @@ import traceback
 import weakref
 from collections.abc import Callable
 from typing import Any, Final, Protocol
+
+lazy import trio
 
 from tq import portability
 from tq.runtime.asyncio_loop import drop_ready_callbacks
@@ -128,16 +128,13 @@ def _after_fork_in_child() -> None:
         signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
     _unblock_signals()
     _exit_after_pool_job()
-    if "trio" in sys.modules:
-        import trio
+    if "trio" in sys.modules and trio.lowlevel.in_trio_run():
 
-        if trio.lowlevel.in_trio_run():
+        class NoNextStep(trio.abc.Instrument):
+            def after_task_step(self, task: trio.lowlevel.Task) -> None:
+                _exit_from_loop()
 
-            class NoNextStep(trio.abc.Instrument):
-                def after_task_step(self, task: trio.lowlevel.Task) -> None:
-                    _exit_from_loop()
-
-            trio.lowlevel.add_instrument(NoNextStep())
+        trio.lowlevel.add_instrument(NoNextStep())
     loop = _State.loops.get(threading.get_ident())
     if loop is not None:
         # The scheduled callbacks belong to other tasks, and asyncio has no hook that runs before each of them.

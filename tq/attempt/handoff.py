@@ -1,7 +1,5 @@
 """``Handoff``, which passes one value from any thread to a handler's waiting thread or coroutine."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The public part of an attempt's state."""
 
-from __future__ import annotations
-
 import uuid
 
 from tq.util.interrupt_safe import Event

@@ -1,7 +1,5 @@
 """The results and errors that a task receives from its dependencies."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -14,8 +14,6 @@ Callers must follow three rules:
 - Have the thread call ``release_leaked_locks`` afterwards, and run no further attempt in it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Final

@@ -5,8 +5,6 @@ Cancelling an attempt therefore wakes its waiting threads. They then poll for a 
 between two polls. A handler that was cancelled earlier, and saves a last checkpoint while unwinding, waits normally.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

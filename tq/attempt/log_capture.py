@@ -4,8 +4,6 @@ At most ``LINES_MAX`` lines are written in each ``WINDOW_MS``, as journald does 
 were dropped.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from typing import Any, ClassVar, Final

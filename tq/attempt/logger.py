@@ -3,13 +3,13 @@
 The application may configure structlog for its own lines. The worker's lines keep their original configuration.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partialmethod
 from typing import Any
+
+lazy import structlog
 
 from tq.attempt.info import AttemptInfo
 from tq.observability.log_format import indent, safe_repr
@@ -80,7 +80,6 @@ def _is_summarized(event: str, fields: Mapping[str, Any]) -> bool:
 
 
 def _get_structlog_logger() -> Any:
-    import structlog  # An embedded worker pins another logger, and does not need this package.
 
     return structlog.get_logger(LOGGER_NAME)
 

@@ -5,8 +5,6 @@ loop never receives an outcome that it cannot send. A value that cannot be sent 
 the problem. That failure is permanent if a retry would produce the same value.
 """
 
-from __future__ import annotations
-
 import math
 import traceback
 from collections.abc import Callable

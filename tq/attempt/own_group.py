@@ -1,26 +1,22 @@
 """Access to the running task's own group. Only a running member can add members to a closed group."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
-H = TypeVar("H")
-H_co = TypeVar("H_co", covariant=True)
 AttemptRef = tuple[bytes, int]
 """The task ID and fence that identify a running attempt."""
 
 
-class Call(Protocol[H_co]):
+class Call[H](Protocol):
     """A workflow, as created by ``task.task(...)``, ``then`` or ``group``."""
 
-    def submit_by(self, task: AttemptRef) -> H_co: ...
+    def submit_by(self, task: AttemptRef) -> H: ...
 
 
-class AsyncCall(Protocol[H_co]):
+class AsyncCall[H](Protocol):
     """A workflow that a running ``async def`` task can submit as a member of its own group."""
 
-    def asubmit_by(self, task: AttemptRef) -> Awaitable[H_co]: ...
+    def asubmit_by(self, task: AttemptRef) -> Awaitable[H]: ...
 
 
 class OwnGroup:
@@ -31,7 +27,7 @@ class OwnGroup:
     def __init__(self, task: AttemptRef) -> None:
         self._task = task
 
-    def submit(self, call: Call[H]) -> H:
+    def submit[H](self, call: Call[H]) -> H:
         """Submit a call as an additional member of the running task's group.
 
         The group then waits for the new member and includes its result. The member stays in the group even if this
@@ -49,7 +45,7 @@ class OwnGroup:
         """
         return call.submit_by(self._task)
 
-    def asubmit(self, call: AsyncCall[H]) -> Awaitable[H]:
+    def asubmit[H](self, call: AsyncCall[H]) -> Awaitable[H]:
         """Add a task to the running task's group, from an ``async def`` task.
 
         This is the asynchronous form of ``submit``, and has the same effects and exceptions.

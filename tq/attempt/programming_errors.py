@@ -1,7 +1,5 @@
 """Recognizes programming errors, which are reported immediately and pause a saga, and calls that tq has rejected."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.attempt.outcomes import MiddlewareFailed

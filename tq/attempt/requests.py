@@ -4,8 +4,6 @@ A request's callback receives the result that its class describes, or a ``TqErro
 has no callback, and is stored before the attempt's later step records and its outcome.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 

@@ -9,8 +9,6 @@ An attempt has three layers, and each imports only those before it:
 ``Context`` extends ``AttemptState`` instead of holding one, so that each attempt needs only one object.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any, Final, Protocol
 

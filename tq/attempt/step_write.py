@@ -1,7 +1,5 @@
 """One batch of a durable task's step records on its way to the broker."""
 
-from __future__ import annotations
-
 import threading
 
 from tq.attempt.requests import Row as Row

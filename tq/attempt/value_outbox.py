@@ -1,7 +1,5 @@
 """One attempt's stored values on their way to the broker (``held_writes.py``)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from typing import Final

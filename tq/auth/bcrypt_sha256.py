@@ -4,8 +4,6 @@ The HMAC makes the whole password count, because bcrypt reads only 72 bytes. Thi
 that tq-client can create hashes without it.
 """
 
-from __future__ import annotations
-
 import hmac
 from base64 import b64encode
 from typing import Final

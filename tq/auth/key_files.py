@@ -1,7 +1,5 @@
 """The content of a client's key file."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from tq.auth import api_keys, logins, passwords

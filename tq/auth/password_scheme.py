@@ -7,8 +7,6 @@ default, every node of a cluster must be able to verify it.
 Importing passlib takes about 100 ms, so ``passwords.py`` imports this module on first use.
 """
 
-from __future__ import annotations
-
 import re
 import warnings
 from functools import cache

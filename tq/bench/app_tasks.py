@@ -1,7 +1,5 @@
 """The benchmark's ``@app.task`` workload, which adds named arguments, JSON serialization and result validation."""
 
-from __future__ import annotations
-
 import time
 from array import array
 

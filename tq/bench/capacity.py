@@ -5,8 +5,6 @@ have a response, and one default worker runs them. Latencies count from the plan
 cannot hide its delays by slowing the generator down. Each rate gets a new cluster, with TLS and an API key.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

@@ -4,8 +4,6 @@ Variables override a broker's configuration file, so an inherited ``TQ_NODE__DAT
 write into a real store. Tuning variables, such as ``TQ_STORAGE__SYNC``, still apply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

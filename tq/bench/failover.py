@@ -1,7 +1,5 @@
 """Measures how long a cluster under load accepts no tasks after its leader is killed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

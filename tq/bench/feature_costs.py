@@ -4,8 +4,6 @@ Each feature runs on a fresh broker, with keys for a hundred customers and limit
 of several rounds is reported, because background load can only add time.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from typing import Final

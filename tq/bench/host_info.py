@@ -1,7 +1,5 @@
 """Describes and measures the host machine, without which benchmark results cannot be interpreted."""
 
-from __future__ import annotations
-
 import os
 import platform
 import time

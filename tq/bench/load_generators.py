@@ -6,8 +6,6 @@ waits for a gate file that contains the common start time, so Python's startup i
 returns the number of tasks and the duration of each request in seconds.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import time

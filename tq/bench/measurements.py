@@ -1,7 +1,5 @@
 """Benchmark results, and the statistics and formatting for them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

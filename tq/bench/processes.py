@@ -5,8 +5,6 @@ directory with the processes that run in it. Leaving its ``with`` block kills th
 ``keep`` was called. Each process has its own process group, so its children are killed too.
 """
 
-from __future__ import annotations
-
 import atexit
 import errno
 import http.client

@@ -1,7 +1,5 @@
 """Formats benchmark results as text, JSON and Markdown tables."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

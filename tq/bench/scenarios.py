@@ -4,8 +4,6 @@ Unless stated otherwise, payloads are 100 bytes, handlers do nothing, and every 
 is measured from before a call until after its response.
 """
 
-from __future__ import annotations
-
 import statistics
 import tempfile
 import time

@@ -5,8 +5,6 @@ settings produce that steady state within seconds. The broker does both jobs in 
 faster by falling behind. The load therefore pauses until they catch up, and a result counts only if they kept pace.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter, deque
 from collections.abc import Callable

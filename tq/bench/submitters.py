@@ -5,8 +5,6 @@ encodes one request with tq's codec, and copies that frame with a new request ID
 request is sent separately, and every response is decoded and matched to its request.
 """
 
-from __future__ import annotations
-
 import itertools
 import selectors
 import socket

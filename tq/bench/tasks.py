@@ -1,7 +1,5 @@
 """The handlers that the benchmark's workers run: ``tq worker tq.bench.tasks``."""
 
-from __future__ import annotations
-
 import time
 
 import trio

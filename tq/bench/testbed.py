@@ -3,8 +3,6 @@
 Clients and workers get the addresses of all nodes, with the leader's first, so that they connect to the leader.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -3,8 +3,6 @@
 The certificates are created with ``tq certs``, as a user would create them.
 """
 
-from __future__ import annotations
-
 import subprocess
 from importlib.util import find_spec
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The benchmark's task with a completion hook: ``tq worker tq.bench.watched_tasks``."""
 
-from __future__ import annotations
-
 from tq import App, Finished
 
 app = App()

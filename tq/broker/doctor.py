@@ -4,8 +4,6 @@ The checks need no broker and leave the data unchanged. The Raft log, the store 
 code that a broker runs at startup. As at startup, a checkpoint that a crash has interrupted is reverted.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 from collections.abc import Callable, Iterator

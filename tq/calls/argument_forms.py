@@ -3,8 +3,6 @@
 The first omits the fields that equal their defaults, so that a class can gain fields.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from functools import lru_cache
@@ -16,7 +14,7 @@ import attrs
 from tq.serialization.numpy_scalars import from_numpy
 from tq.serialization.tags import TAG_PREFIX, is_name_of, tagged_member
 
-_NO_DEFAULT: Final = object()
+_NO_DEFAULT = sentinel("_NO_DEFAULT")
 _PURE_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
 """The default factories that are called. Others may have side effects, or return a new value each time."""
 _FLAT_TYPES: Final = frozenset({str, int, float, bool, set, frozenset})

@@ -9,8 +9,6 @@ A decorator's wrapper can tell both forms apart, so a header records how many ar
 ``inspect.Signature.bind`` would be ten times slower. This module follows its rules and most of its wording.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Validates the ``limits`` option of a task or step, and computes the costs and keys of each call."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress

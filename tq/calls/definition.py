@@ -1,7 +1,5 @@
 """``Definition``, which holds a task's function and name, and serializes its calls and results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property, reduce
 from operator import or_

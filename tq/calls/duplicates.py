@@ -13,11 +13,9 @@ Rejected alternative: sending a digest of the values for the brokers to compare.
 hash key that all clients share, and it would not match the tasks of older clients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Never, Protocol, TypeVar
+from typing import Any, Never, Protocol
 
 import attrs
 
@@ -44,15 +42,14 @@ from tq.serialization.nested_values import differ_in_class
 from tq.serialization.set_order import SetOrder, ordering_sets
 from tq.util.running_task import CURRENT_CONTEXT
 
-T_co = TypeVar("T_co", covariant=True)
 Send = Callable[[list[TaskSpec]], Effects[list[Submitted]]]
 """Submits tasks, and returns their outcomes followed by those of any groups. It may raise ``BatchRefused``."""
 
 
-class CompletionMethod(Protocol[T_co]):
+class CompletionMethod[T](Protocol):
     """``Client.complete`` or ``Client.settle``."""
 
-    def __call__(self, client: Never, promise: TaskId | TaskSpec, result: bytes, /, *, content_type: str) -> T_co: ...
+    def __call__(self, client: Never, promise: TaskId | TaskSpec, result: bytes, /, *, content_type: str) -> T: ...
 
 
 def submit_one(app: AppInterface, spec: TaskSpec, call: TaskCall, conflict: Conflict) -> Effects[Submitted]:

@@ -4,21 +4,17 @@ The generator yields an ``Effect`` whenever it needs I/O. ``run_effects`` or ``a
 sends its result back into the generator or raises its exception there.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Generator
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import attrs
 
 from tq.calls.interfaces import AppInterface, ClientMethod
 from tq.util.running_task import CURRENT_CONTEXT, OWN_STEP_LOG
 from tq.verdicts import Stopped
-
-T = TypeVar("T")
 
 
 @attrs.frozen
@@ -34,7 +30,7 @@ class Effect[T]:
         return result
 
 
-Effects = Generator[Effect[Any], Any, T]
+type Effects[T] = Generator[Effect[Any], Any, T]
 """A generator that yields effects and finally returns a ``T``."""
 
 

@@ -1,7 +1,5 @@
 """What an app remembers about embedded mode. Every app imports this module, so it must stay light."""
 
-from __future__ import annotations
-
 import os
 import threading
 

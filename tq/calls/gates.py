@@ -1,7 +1,5 @@
 """Finds the gate for an app's task that is encoded without a request, such as a compensation."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.calls.interfaces import AppInterface

@@ -9,8 +9,6 @@ tasks are unfinished.
 ``duplicates.py`` applies it to deduplicated submissions. They choose the order of sets (``set_order.py``).
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from datetime import tzinfo

@@ -3,11 +3,9 @@
 ``App`` imports tasks, handles and durable operations, so they depend on these protocols instead of on ``App``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, Concatenate, Never, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Never, Protocol
 
 from tq.calls.definition import Definition
 from tq.calls.embedding_state import EmbeddingState
@@ -15,14 +13,9 @@ from tq.client.models import TaskInfo
 from tq.client.sync_client import Client
 from tq.serialization.codecs import Codec
 from tq.util.suggested_commands import address_commands
+lazy from tq.client.async_client import AsyncClient
 
-if TYPE_CHECKING:
-    from tq.client.async_client import AsyncClient
-
-P = ParamSpec("P")
-T = TypeVar("T")
-
-ClientMethod = Callable[Concatenate[Never, P], T]
+type ClientMethod[**P, T] = Callable[Concatenate[Never, P], T]
 """An unbound method of the blocking client, such as ``Client.get``, which type checkers compare with its arguments.
 
 It is never called itself. It selects the method of the same name on the client in use, which may be an ``AsyncClient``
@@ -65,7 +58,7 @@ class AppInterface(Protocol):
 
     def use(self, client: Any) -> AbstractContextManager[Any]: ...
 
-    async def acall(self, method: ClientMethod[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def acall[**P, T](self, method: ClientMethod[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
 
     def _submission_scope(self) -> AbstractContextManager[None]: ...
 

@@ -4,8 +4,6 @@ A *template* is a key such as ``"order-{order_id}"`` that names a parameter of i
 placeholders, so all calls would share that one key.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """``Limit``, a named limit that tasks and steps share, and the registry of an app's limits."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from decimal import Decimal

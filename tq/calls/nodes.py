@@ -4,8 +4,6 @@ A workflow is a flat tuple of nodes, each a task or a group, that refer to each 
 dependency order: each one waits only for earlier nodes, and a group comes after its members.
 """
 
-from __future__ import annotations
-
 import enum
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The options of a task declaration and of a submission, and their validation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Literal, Protocol, TypedDict
 

@@ -4,8 +4,6 @@ tq's decorator runs first, so it cannot see them. It only notes the function's n
 shows whether something else has wrapped the task or step since.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any, Final, Literal

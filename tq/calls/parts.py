@@ -1,7 +1,5 @@
 """Describes each request of a workflow, so that the broker can record its parts (``tq/model/workflow_parts.py``)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Final

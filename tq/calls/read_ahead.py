@@ -8,8 +8,6 @@ because each has started before its predecessor ended.
 Only completed tasks are kept, since any other outcome can still change through a retry. A kept result is used once.
 """
 
-from __future__ import annotations
-
 import weakref
 from contextlib import suppress
 from contextvars import ContextVar

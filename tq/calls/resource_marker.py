@@ -1,7 +1,5 @@
 """``resource``, the parameter default by which a task requests a resource. ``tq.worker.resources`` creates them."""
 
-from __future__ import annotations
-
 import annotationlib
 import inspect
 from collections.abc import Callable

@@ -12,8 +12,6 @@ A group collects the results of its *members*. It only waits for its *intermedia
 a member's chain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final

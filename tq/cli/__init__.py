@@ -3,8 +3,6 @@
 Start with ``main.py``, which builds the program from ``commands/``. ``base.py`` has what all commands share.
 """
 
-from __future__ import annotations
-
 from tq.cli.startup import permanent_imports
 
 

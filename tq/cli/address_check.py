@@ -1,7 +1,5 @@
 """Checks the client address that a node announces. Brokers never connect to it, so they cannot notice a wrong one."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import attrs
@@ -10,6 +8,7 @@ import typer
 from tq.cli.base import CommonOptions, connect
 from tq.errors import PermissionDenied, TqError, Unauthenticated
 from tq.model.status import ClusterStatus
+lazy from tq.protocol.addresses import with_access_of
 
 TIMEOUT_S: Final = 5.0
 
@@ -22,8 +21,6 @@ def check_announced_address(
     Return None if the address leads to this cluster. Also return None, without checking, if the node is unreachable or
     is the only node.
     """
-    from tq.protocol.addresses import with_access_of
-
     nodes = status["nodes"]
     address = next((node.get("address") for node in nodes if node["id"] == name and node["reachable"]), None)
     if not address or len(nodes) == 1:

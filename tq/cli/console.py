@@ -4,8 +4,6 @@ A character that the output encoding lacks is written as its closest ASCII equiv
 never causes an error. Output to a standard stream that was closed (``>&-``) is discarded.
 """
 
-from __future__ import annotations
-
 import atexit
 import codecs
 import os
@@ -21,6 +19,7 @@ import typer
 from tq.util.redact import create_argument_mask
 from tq.util.shell_quote import escape_controls, escape_json_controls
 from tq.util.suggested_commands import address_commands
+lazy from tq.protocol.addresses import is_embedded
 
 ASCII_FALLBACKS: Final = {"…": "...", "█": "#", "▓": "=", "░": "-", "–": "-", "’": "'", "“": '"', "”": '"', "\xa0": " "}
 """ASCII replacements for the characters that tq draws and for typographic punctuation."""
@@ -92,8 +91,6 @@ def echo_advice(text: str) -> None:
 
 def uses_embedded_queue() -> bool:
     """Return whether the running command's address is that of an embedded queue."""
-    from tq.protocol.addresses import is_embedded  # `tq --help` must not load the protocol.
-
     return is_embedded(BROKERS.get())
 
 

@@ -1,7 +1,5 @@
 """Builds the ``tq`` application from the modules in ``tq.cli.commands``, and runs it."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import warnings
@@ -14,6 +12,8 @@ import typer
 from tq.cli.base import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CliEnv
 from tq.cli.console import close_output, echo, is_output_error, prepare_streams, print_message
 from tq.cli.help_layout import SUMMARIES, Root, apply_layout
+lazy from tq.revision import revision
+lazy from tq.version import VERSION
 
 SHARED_MODULES = {
     "status": "tasks",
@@ -36,9 +36,6 @@ EPILOG = (
 
 def _print_version(is_requested: bool) -> None:
     if is_requested:
-        from tq.revision import revision
-        from tq.version import VERSION
-
         commit = revision()
         echo(f"tq {VERSION} ({commit})" if commit else f"tq {VERSION}")
         raise typer.Exit

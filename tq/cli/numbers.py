@@ -1,13 +1,12 @@
 """Parses integer options, allowing thousands separators."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 
 import typer
 
 from tq import limits
+lazy from tq.client.specs import Priority
 
 _SEPARATOR = re.compile(r"(?<=\d)[,_ ](?=\d{3}(?!\d))", re.ASCII)
 _DIGITS = re.compile(r"\d{1,18}", re.ASCII)
@@ -36,8 +35,6 @@ def check_cluster_size(nodes: int, sizes: Sequence[int]) -> None:
 
 def parse_priority(text: str | None) -> int | None:
     """Parse a number, or ``high``, ``normal`` or ``low``. Raises ``BadParameter``."""
-    from tq.client.specs import Priority
-
     if text is None:
         return None
     word = text.strip().upper()

@@ -1,16 +1,10 @@
 """Chooses the queue for a task that is submitted from the command line, based on the connected workers."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import attrs
 
 from tq.errors import BrokerUnavailable, TqError
 from tq.util.suggest import describe_similar_work
-
-if TYPE_CHECKING:
-    from tq.client.sync_client import Client
+lazy from tq.client.sync_client import Client
 
 DEFAULT_QUEUE = "default"
 _QUEUE_ADVICE = ". In scripts, pass --queue, because only connected workers reveal the right queue"

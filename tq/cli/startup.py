@@ -1,7 +1,5 @@
 """Speeds up the imports with which a command starts."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

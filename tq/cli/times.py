@@ -1,7 +1,5 @@
 """Parses durations (``10m``, ``1 h 30 min``) and ISO 8601 timestamps. Every time that tq prints can be parsed."""
 
-from __future__ import annotations
-
 import datetime
 import re
 from typing import Final

@@ -1,9 +1,7 @@
 """Polls the cluster status until the nodes are up to date."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from tq.cli.base import CliEnv
 from tq.cli.console import print_message
@@ -13,9 +11,8 @@ from tq.errors import BrokerUnavailable, NotLeader
 from tq.model.enums import NODE_KEYS
 from tq.model.status import ClusterStatus, NodeStatus
 from tq.util.quantities import pluralize
-
-if TYPE_CHECKING:
-    from tq.client.sync_client import Client
+lazy from tq.client.sync_client import Client
+lazy from tq.diagnosis.nodes import describe_copy_progress
 
 POLL_INTERVAL_S: Final = 0.2
 
@@ -44,8 +41,6 @@ class CopyWatch:
 
     def update(self, status: ClusterStatus) -> bool:
         """Print the progress if a report is due, and return whether any copy has advanced."""
-        from tq.diagnosis.nodes import describe_copy_progress
-
         has_advanced, reports = False, []
         for node in status["nodes"]:
             if not (copy := node["copy"]):

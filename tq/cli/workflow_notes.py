@@ -4,13 +4,11 @@
 returned the step's workflow and has failed, because a retry of only the step does not resume it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tq.cli.console import escape_line, print_message
 from tq.client.whole_workflows import count_unfinished
@@ -18,11 +16,9 @@ from tq.diagnosis.tasks import advise
 from tq.errors import InvalidState, NotFound, PermissionDenied, TqError
 from tq.model.enums import NO_PARTS
 from tq.util.quantities import pluralize
-
-if TYPE_CHECKING:
-    from tq.client.models import TaskInfo
-    from tq.client.operations.workflows import WorkflowInfo
-    from tq.client.sync_client import Client
+lazy from tq.client.models import TaskInfo
+lazy from tq.client.operations.workflows import WorkflowInfo
+lazy from tq.client.sync_client import Client
 
 IDS_CHECKED_MAX: Final = 20
 STEPS_SHOWN_MAX: Final = 5

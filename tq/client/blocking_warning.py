@@ -3,8 +3,6 @@
 In a user's own event loop, such a wait causes a warning. In a worker's event loop, it raises an error.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import warnings

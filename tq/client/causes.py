@@ -1,7 +1,5 @@
 """Follows the links between tasks from an explanation to its cause."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, cast
 

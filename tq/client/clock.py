@@ -5,8 +5,6 @@ once a second, and whenever it appears to run backwards or stand still. The tick
 serve as the clock itself.
 """
 
-from __future__ import annotations
-
 from tq import portability
 from tq.system import Clock, RealClock
 

@@ -1,7 +1,5 @@
 """Keyword filters for selecting tasks and events, and their conversion to the wire format."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Literal, TypedDict
 

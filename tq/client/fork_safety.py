@@ -4,8 +4,6 @@ The child does not inherit the parent's other threads. If one of them held a loc
 Objects with locks or connections therefore register here, and are reset before any other code runs in the child.
 """
 
-from __future__ import annotations
-
 import weakref
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Lets an integration restore a caller's thread-local state for ``before_submit``, in whichever thread that runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Gives new tasks the inherited tags (``tq/model/owners.py``) of the task that creates them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Detects task options that are valid individually but conflict with each other."""
 
-from __future__ import annotations
-
 from tq.client.specs import Debounce, Retry, TaskSpec
 from tq.client.validation import absolute_ms
 from tq.errors import InvalidRequest

@@ -1,7 +1,5 @@
 """Lets a test broker redirect the apps that its tasks use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

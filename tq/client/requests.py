@@ -5,8 +5,6 @@ decoded here first, exactly as a broker would. The ``PREVALIDATED`` requests, wh
 skip this check.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NoReturn
 

@@ -1,7 +1,5 @@
 """The ``AsyncClient`` that an app uses outside ``async with app:``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from copy import copy
 from typing import Self, cast

@@ -5,8 +5,6 @@ Meanwhile, one WAIT_TASKS request at a time covers all of them. The broker keeps
 sent once. A fault in this request can therefore delay a member, but cannot fail it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 from typing import Final

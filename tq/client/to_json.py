@@ -3,8 +3,6 @@
 Fencing tokens become strings, because they can exceed JavaScript's safe integer range. Times are Unix timestamps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

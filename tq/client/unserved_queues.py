@@ -4,8 +4,6 @@ After SIGTERM, a server waits for its open requests, but its worker takes no mor
 would therefore prevent the restart that could run the task.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq import limits, portability

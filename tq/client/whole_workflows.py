@@ -4,18 +4,13 @@ An ID selects the workflow of which it is a step or member. Only a task that bel
 it returns. Preferring the returned workflow would make an ID's meaning depend on whether its task has run yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from tq.errors import InvalidState
 from tq.model.enums import FINAL_STATE_NAMES, STATE_NAMES
-
-if TYPE_CHECKING:
-    from tq.client.async_client import AsyncClient
-    from tq.client.operations.workflows import WorkflowInfo
-    from tq.client.sync_client import Client
+lazy from tq.client.async_client import AsyncClient
+lazy from tq.client.operations.workflows import WorkflowInfo
+lazy from tq.client.sync_client import Client
 
 
 def find_workflow(client: Client, id: str) -> WorkflowInfo:

@@ -1,7 +1,5 @@
 """Parses and classifies the addresses, host names and origins in the configuration."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from typing import Final

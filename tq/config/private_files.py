@@ -1,7 +1,5 @@
 """Reads the secrets and private keys that the configuration names."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tq import portability

@@ -1,7 +1,5 @@
 """The validators of single settings."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from typing import Any

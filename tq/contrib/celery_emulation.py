@@ -1,7 +1,5 @@
 """The base class of ``tq.contrib.celery``, which explains the parts of Celery's API that are not supported."""
 
-from __future__ import annotations
-
 from typing import Final, NoReturn
 
 from tq.errors import (

@@ -4,8 +4,6 @@ The task's exception class is looked up by name among the modules that are alrea
 instance of both that class and tq's own, because programs may catch either.
 """
 
-from __future__ import annotations
-
 import builtins
 import sys
 from functools import cache

@@ -1,7 +1,5 @@
 """Adapts the client to Celery's gevent and eventlet pools, in which all Python threads share one native thread."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any

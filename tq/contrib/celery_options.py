@@ -1,7 +1,5 @@
 """Translates Celery's task and submission options for ``tq.contrib.celery``."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Callable, Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The mapping of Celery's priorities 0 to 9 to tq's, for both the compatible API and the transport."""
 
-from __future__ import annotations
-
 from typing import Final
 
 PRIORITY_BASE: Final = 150

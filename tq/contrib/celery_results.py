@@ -1,7 +1,5 @@
 """Celery's ``AsyncResult`` and ``GroupResult`` for ``tq.contrib.celery``."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator, Sequence
 from typing import Any, Final

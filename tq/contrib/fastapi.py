@@ -13,8 +13,6 @@ async def send(mail: Mail) -> dict[str, str]:
 Requires FastAPI or Starlette: ``pip install fastapi``.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import AsyncIterator, Callable, Mapping

@@ -3,8 +3,6 @@
 Both work in every process, including outside tasks.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import MutableMapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Trace context in task headers, shared by the Sentry and OpenTelemetry middleware."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

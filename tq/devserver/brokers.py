@@ -1,7 +1,5 @@
 """The brokers of ``tq dev``: a single one, or a cluster whose nodes can be killed and restarted."""
 
-from __future__ import annotations
-
 import errno
 import json
 import socket

@@ -3,8 +3,6 @@
 It is a Unix socket that is named after the first broker's port, and that only the same user can use.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack

@@ -8,8 +8,6 @@ Standard input is not used because handlers may read from it. ``PR_SET_PDEATHSIG
 spawning thread exits, and trio spawns from a short-lived thread.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import shutil

@@ -6,8 +6,6 @@ broker exits unexpectedly, everything is stopped and the command fails. A node o
 (``brokers.py``). No subprocess outlives this one (``parent_watch.py``), and a temporary data directory is removed.
 """
 
-from __future__ import annotations
-
 import signal
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence

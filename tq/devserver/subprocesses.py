@@ -1,7 +1,5 @@
 """Runs a ``tq`` command as a subprocess of ``tq dev``, in its own session, and prefixes its output with its name."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,18 +1,14 @@
 """Decides which groups of failed tasks are problems, and which of their tasks a retry should select."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tq.diagnosis import rules
 from tq.diagnosis.findings import Finding, Severity
 from tq.diagnosis.templates import fill
 from tq.model.enums import KEY_FREE
-
-if TYPE_CHECKING:
-    from tq.client.models import FailureGroup, History, QueueInfo
+lazy from tq.client.models import FailureGroup, History, QueueInfo
 
 FAILING_COUNT_MIN: Final = 10
 FAILING_SHARE_MIN: Final = 0.1

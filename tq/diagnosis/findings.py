@@ -1,7 +1,5 @@
 """What a rule is, and the findings that it makes. ``rules.py`` has the rules themselves."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import Enum
 from typing import Final, Literal, NamedTuple

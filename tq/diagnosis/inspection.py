@@ -1,10 +1,8 @@
 """Finds the problems of a cluster, from data that any client can read, and reports the data that is unavailable."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import tee
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tq.diagnosis import rules
 from tq.diagnosis.failures import check_failure_group
@@ -13,10 +11,8 @@ from tq.diagnosis.nodes import check_nodes, is_embedded_queue
 from tq.diagnosis.queues import are_embedded, check_limit, check_lost_workers, check_queues, check_workers
 from tq.errors import PermissionDenied, TqError
 from tq.model.status import ClusterStatus
-
-if TYPE_CHECKING:
-    from tq.client.models import FailureGroup, History, QueueInfo, WorkerInfo
-    from tq.client.operations.named_limits import LimitInfo
+lazy from tq.client.models import FailureGroup, History, QueueInfo, WorkerInfo
+lazy from tq.client.operations.named_limits import LimitInfo
 
 TIMEOUT_S: Final = 5.0
 STATUS: Final = "cluster_status"

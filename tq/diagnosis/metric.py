@@ -1,7 +1,5 @@
 """Counts the problems for ``tq_problems``. It decodes a broker's rows as a client does, to get the same findings."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Generator, Iterable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Decides which of a series of inspections' problems are new enough to log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

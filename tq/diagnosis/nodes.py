@@ -1,7 +1,5 @@
 """Describes a cluster and its nodes from the cluster status, and decides which rules apply to them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final

@@ -3,10 +3,8 @@
 A retry that blocks nothing is not a problem, and neither is a long queue that is being served.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tq.diagnosis import rules
 from tq.diagnosis.failures import FAILING_COUNT_MIN, FAILING_SHARE_MIN
@@ -16,10 +14,8 @@ from tq.model.notices import NOTICE_QUEUE
 from tq.model.queue_loads import SHARES_SLOTS_INFO
 from tq.model.status import LostWorker
 from tq.model.views import ErrorGroupView, ReadyTypeView
-
-if TYPE_CHECKING:
-    from tq.client.models import QueueInfo, WorkerInfo
-    from tq.client.operations.named_limits import LimitInfo
+lazy from tq.client.models import QueueInfo, WorkerInfo
+lazy from tq.client.operations.named_limits import LimitInfo
 
 BACKLOG_AGE_MAX_S: Final = 300.0
 """If a served queue's oldest pending task has waited longer than this, there are too few workers."""

@@ -10,8 +10,6 @@ A false warning would make ``tq doctor`` fail on a healthy cluster, so every est
 - The store only has to fit, without the margin of the manual's volume formula.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean, median_low
 from typing import Any, Final, cast

@@ -1,7 +1,5 @@
 """The formula for the size at which a store levels off. ``tq doctor`` uses it, and the sizing guide explains it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import attrs

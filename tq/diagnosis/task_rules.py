@@ -5,8 +5,6 @@ facts, because it depends on how they are run. ``templates.py`` describes the fo
 public option names such as ``expires_in``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -4,10 +4,8 @@
 them. Both use ``is_retry_blocked`` to decide whether to offer a retry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import attrs
 
@@ -17,9 +15,7 @@ from tq.model.divergence import Cause
 from tq.model.enums import FINAL_STATE_NAMES
 from tq.model.explain_facts import ExplainFacts, is_argument_error
 from tq.util.suggest import describe_similar_work
-
-if TYPE_CHECKING:
-    from tq.client.models import WorkerInfo
+lazy from tq.client.models import WorkerInfo
 
 FAILED_UNDOS_SHOWN: Final = 5
 _RETRY_OBSTACLES: Final = (

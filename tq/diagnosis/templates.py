@@ -15,8 +15,6 @@ A choice is itself a template, without further choices. None is empty, and bytes
 ``tq`` command, also one in backticks, are quoted for a shell.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from string import Formatter

@@ -1,7 +1,5 @@
 """The base class of ``Context`` at run time. ``tq.worker.context`` explains why type checkers do not see it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

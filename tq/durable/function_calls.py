@@ -9,8 +9,6 @@ Most runs call it once. These make further calls, which neither middleware nor t
 - A call is repeated if it has loaded the class of an error that it has already received as a ``RemoteError``.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext

@@ -5,18 +5,13 @@ therefore stays open until such a job has finished. Threads outside such steps a
 may be a child that its parent compensates.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 from tq.durable.context import CURRENT, DurableContext
 from tq.util.running_task import CURRENT_STEP
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _JOBS: Final[dict[Future[Any], tuple[DurableContext, set[str]]]] = {}
 """The unfinished jobs, with the attempt that submitted them and the steps that they keep open."""
@@ -27,7 +22,7 @@ _ABANDONED: Final[dict[threading.Thread, tuple[DurableContext, set[str]]]] = {}
 class StepTrackingPool(ThreadPoolExecutor):
     """A thread pool whose jobs keep the step that submitted them open."""
 
-    def submit(self, function: Callable[P, T], /, *arguments: P.args, **keywords: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], /, *arguments: P.args, **keywords: P.kwargs) -> Future[T]:
         job = super().submit(function, *arguments, **keywords)
         if (owner := _find_owner()) is not None:
             _JOBS[job] = owner

@@ -8,8 +8,6 @@ while it has further records to match. At the end of the history, the question i
 If an attempt fails with an error for which it has received True, the next attempt asks again too.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -5,8 +5,6 @@ A *run* is one attempt's execution of a task that has a step log. The worker cal
 ``stopping_outcome``. The blocking variants use ``InterruptibleWait``, so the handler can be stopped while it waits.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq import limits

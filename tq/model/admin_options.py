@@ -4,8 +4,6 @@ Each row defines a command-line option, its help text, and the limits that all e
 loads this module, so it imports only limits and enums.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq import limits

@@ -1,7 +1,5 @@
 """``BatchRule``, with which a worker session asks for the tasks of one type in batches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 

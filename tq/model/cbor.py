@@ -24,8 +24,6 @@ expressions, big integers and shared references from tags; and comparing the inp
 rejects valid CBOR whose headers are longer than necessary.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import struct

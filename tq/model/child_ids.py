@@ -4,8 +4,6 @@ Every replay computes the same IDs. An ID is a hash that includes the parent's I
 broker which task a child was created for.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Final
 

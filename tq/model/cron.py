@@ -19,22 +19,20 @@ wrong where clocks change by half an hour; and croniter, which runs 02:30 twice 
 annotations.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import datetime, timedelta
 from functools import cache, lru_cache
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from importlib import resources
+lazy from importlib.resources.abc import Traversable
+lazy from zoneinfo import ZoneInfo
+
+lazy import tzdata
+lazy from cronsim import CronSim, CronSimError
 
 from tq.errors import InvalidRequest
 from tq.limits import DAY_MS, DURATION_MS_MAX, SECOND_MS
-
-if TYPE_CHECKING:
-    from importlib.resources.abc import Traversable
-    from zoneinfo import ZoneInfo
-
-    from cronsim import CronSim
 
 ALIASES: Final = {
     "@hourly": "0 * * * *",
@@ -287,8 +285,6 @@ def format_local_time(moment_ms: int, zone: str) -> str:
 
 def tzdata_version() -> str:
     """Return the version of the time zone database, such as ``2026a``."""
-    import tzdata
-
     return str(tzdata.IANA_VERSION)
 
 
@@ -299,7 +295,6 @@ def _parse_expression(expression: str, fields: list[str]) -> CronSim:
     """Parse a cron expression. If it is invalid, try each field separately so that the error can name the wrong one."""
     if len(fields) not in (5, 6) or fields[0].startswith("@"):
         raise InvalidRequest.of("expression", expression, SYNTAX_HINT)
-    from cronsim import CronSim, CronSimError
 
     try:
         return CronSim(" ".join(fields), _EPOCH)
@@ -338,7 +333,6 @@ def _parse_interval_ms(expression: str, fields: list[str]) -> int:
 
 
 def _tzdata() -> Traversable:
-    from importlib import resources
 
     return resources.files("tzdata")
 
@@ -355,7 +349,6 @@ def _load_zone(name: str) -> ZoneInfo:
         suggestion = _suggest_zone(name)
         hint = f". Did you mean {suggestion!r}?" if suggestion else ', such as "Europe/Berlin" or "UTC"'
         raise InvalidRequest.of("tz", name, f"must be an IANA time zone{hint}")
-    from zoneinfo import ZoneInfo
 
     with _tzdata().joinpath("zoneinfo", *name.split("/")).open("rb") as file:
         return ZoneInfo.from_file(file, key=name)

@@ -4,8 +4,6 @@ The queue ``default`` and the default priority count as omitted, because an enco
 that means them, or that wants no value for an option, lists the option in the header ``tq-explicit``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Checks the options that have only one value. They select nothing, and programs may omit them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.errors import InvalidRequest

@@ -7,8 +7,6 @@ that looks like an ID can be a secret.
 The row is a PASSED row without keys (``step_record.py``), followed by the hashes. Replays of every release ignore it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """The formats of completion hooks, which are tasks that the broker submits when a *watched* task finishes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from functools import lru_cache

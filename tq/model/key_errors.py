@@ -1,7 +1,5 @@
 """Recognizes the errors about a task's keys that need special handling."""
 
-from __future__ import annotations
-
 from tq.errors import Conflict, InvalidRequest, TqError, Unsupported
 from tq.model.task_spec import UNIQUE_CANCEL
 

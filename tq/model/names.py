@@ -1,7 +1,5 @@
 """Validators for names and keys. They give the same result on every Python version (see ``task_spec.py``)."""
 
-from __future__ import annotations
-
 import re
 
 from tq import limits

@@ -12,8 +12,6 @@ broker then deletes the mark instead of submitting a notice. Before log format 8
 does that. Unlike a new kind of cancellation, a mark therefore works with any mix of clients and brokers.
 """
 
-from __future__ import annotations
-
 import uuid
 from typing import Final
 

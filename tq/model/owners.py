@@ -4,8 +4,6 @@ That tag, ``CLEANUP_TAG`` and ``SHARED_TAG`` are the *inherited tags*. They desc
 a task passes them on to the tasks that it creates, and repeated submissions are compared without them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from typing import Final
 

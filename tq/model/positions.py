@@ -5,8 +5,6 @@ positions are part of the wire protocol and of the log, so new fields can only b
 most of its fields, and use these constants if you need one or two.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 # A grant: [spec, attempt, crashes, fence, lease_ms, timeout_ms | None, deadline_ms | None], then the optional fields.

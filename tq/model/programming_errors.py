@@ -1,7 +1,5 @@
 """The exceptions that usually mean a bug in the task's code."""
 
-from __future__ import annotations
-
 from typing import Final
 
 PROGRAMMING_ERRORS: Final = (NameError, UnboundLocalError, ImportError, ModuleNotFoundError, AttributeError, TypeError)

@@ -1,7 +1,5 @@
 """The part of a worker's slots that one of its queues is using."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 SHARES_SLOTS_INFO: Final = "shares_slots"

@@ -8,8 +8,6 @@ than the rate allows plus one burst. A clock jump of any size allows only one bu
 interval, so that a default burst fits into the rate.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final, NamedTuple
 

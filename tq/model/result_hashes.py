@@ -4,8 +4,6 @@ The hashes are entries of ``info``, because a node of 0.15.0 that relays the req
 the order of the registration's ``types``, and are split because each entry's length is limited.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Storing the record removes the signal from the task's mailbox (``tq/statemachine
 of a step's result (``step_record.py``), followed by the signal's name and its number in the mailbox.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.model import cbor

@@ -7,8 +7,6 @@ Catching up is judged by log indexes. A node's ``lag`` is not enough, because ev
 slightly, and reports differ in age. Nor is ``copy``, which is a periodic sample that a new leader has not taken yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, NotRequired, TypedDict
 

@@ -13,8 +13,6 @@ Invariants:
   executions, such as an abandoned thread or a worker that has lost its lease, are discarded.
 """
 
-from __future__ import annotations
-
 import enum
 import struct
 from collections import deque

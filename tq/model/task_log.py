@@ -4,8 +4,6 @@ Its text is the number of dropped lines, followed by the remaining lines, and th
 without the option may use the same name for a value of their own, so only the content type identifies a log.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple

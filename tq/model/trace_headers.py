@@ -3,8 +3,6 @@
 Content hashes depend on ``without_trace`` from TRACE_HEADERS_FORMAT on, so its result must never change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

@@ -4,8 +4,6 @@ The record has the kind PASSED with an empty list (``step_record.py``), so no ve
 extra ``value`` is the write, which the broker applies in the entry that stores the record.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from tq import limits

@@ -1,7 +1,5 @@
 """OpenSSL's codes for a certificate that fails verification (``X509_V_ERR_*``), which Python does not define."""
 
-from __future__ import annotations
-
 from typing import Final
 
 NOT_YET_VALID: Final = 9

@@ -4,8 +4,6 @@ A workflow's *parts* are its steps and error handlers: the tasks and groups that
 are numbered in dependency order. ``tq/statemachine/workflows/records.py`` describes what the broker stores.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Any, Final, NamedTuple
 

@@ -5,8 +5,6 @@ the cluster does not advertise. The caller's own connection keeps working in the
 delays no request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tq import limits

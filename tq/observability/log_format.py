@@ -4,8 +4,6 @@ The values of a line come from applications and from the data that they process.
 a value can neither replace a field of the line, nor begin another line, nor control a terminal.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math
@@ -14,6 +12,8 @@ import sys
 import traceback
 from collections.abc import Collection, Mapping
 from typing import Any, Final
+
+lazy import structlog  # tq-client does not install it.
 
 from tq.util.shell_quote import COLOUR, escape_controls
 
@@ -156,7 +156,6 @@ class JsonRenderer:
     """Renders a line as one JSON object."""
 
     def __init__(self) -> None:
-        import structlog  # Clients import this module, and tq-client does not install structlog.
 
         self._frames = structlog.tracebacks.ExceptionDictTransformer(show_locals=False)
 
@@ -210,7 +209,6 @@ class TextRenderer:
     """Renders a line for people to read."""
 
     def __init__(self, *, colours: bool) -> None:
-        import structlog
 
         self._console = structlog.dev.ConsoleRenderer(colors=colours)
 

@@ -10,8 +10,6 @@ A process keeps running when its log cannot be written, for example because the 
 Lost lines are counted, and the count is the next line that is written.
 """
 
-from __future__ import annotations
-
 import contextvars
 import io
 import json

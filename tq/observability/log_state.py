@@ -3,8 +3,6 @@
 An embedded worker logs through its host's ``logging``, so structlog would only cost it memory and startup time.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from contextvars import ContextVar

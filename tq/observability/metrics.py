@@ -7,8 +7,6 @@ page of queues at a time. A registry was rejected because it encodes everything 
 almost a second at 10,000 queues.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Estimates and formats the progress of a long copy."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.model.status import ByteProgress

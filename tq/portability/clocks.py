@@ -1,12 +1,11 @@
 """The kernel's tick counter and the local time zone."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time
 from collections.abc import Callable
 from functools import cache
+lazy import ctypes
 
 
 def reload_time_zone() -> None:
@@ -31,8 +30,6 @@ def kernel_ticks_ms() -> int:
 @cache
 def _windows_tick_counter() -> Callable[[], int]:
     """Return Windows' ``GetTickCount64``, or the ordinary monotonic clock if ctypes cannot load system libraries."""
-    import ctypes
-
     load_library = getattr(ctypes, "WinDLL", None)
     if load_library is None:
         return lambda: time.monotonic_ns() // 1_000_000

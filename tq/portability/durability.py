@@ -1,7 +1,5 @@
 """Syncs files and allocates disk space."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -8,8 +8,6 @@ directory like that. On macOS, a link that appears between the check and the cha
 For users other than root, these functions add no checks.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat
@@ -17,6 +15,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Final, NamedTuple
+lazy import tempfile
 
 from tq.portability.users import LINKS_MAX, PinnedFile, pin_file, split_path, walk_path
 
@@ -102,8 +101,6 @@ def guard_files(directory: str, names: Sequence[str]) -> Iterator[str]:
         if not parent.is_exposed and not any(pin_file(parent, name, opened).is_link for name in names):
             yield parent.pinned_path
             return
-        import tempfile
-
         # A container with a read-only root file system may have no other temporary directory.
         base = SHARED_MEMORY if os.access(SHARED_MEMORY, os.W_OK) else None
         private = opened.enter_context(tempfile.TemporaryDirectory(prefix="tq-", dir=base))

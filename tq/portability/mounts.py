@@ -1,7 +1,5 @@
 """Reads the mount table to detect file systems that can lose synced data."""
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -1,7 +1,5 @@
 """Identifies the operating system."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Forks, process groups and process resources."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import signal
@@ -10,6 +8,9 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
+lazy import ctypes
+
+lazy import psutil
 
 from tq.portability.platforms import IS_LINUX, IS_MACOS, IS_WINDOWS, require_unix
 
@@ -42,8 +43,6 @@ def has_default_action(number: int) -> bool:
     if sys.platform == "win32":
         return signal.getsignal(number) is signal.SIG_DFL
     else:
-        import ctypes
-
         action = (ctypes.c_void_p * SIGACTION_WORDS)()
         return ctypes.CDLL(None).sigaction(number, None, action) == 0 and action[0] is None
 
@@ -51,8 +50,6 @@ def has_default_action(number: int) -> bool:
 def kill_when_parent_dies() -> None:
     """Ask the kernel to kill this process when its parent dies. Only Linux can."""
     if sys.platform == "linux":
-        import ctypes
-
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
 
@@ -99,7 +96,6 @@ def kill_session(leader_pid: int) -> None:
 def _list_pids() -> list[int]:
     if IS_LINUX:
         return [int(name) for name in os.listdir("/proc") if name.isdecimal()]
-    import psutil
 
     return psutil.pids()
 
@@ -127,13 +123,11 @@ def process_start_s(pid: int) -> float:
             fields = file.read().rpartition(b")")[2].split()
         return (int(fields[STAT_START_TIME]) + 1) / os.sysconf("SC_CLK_TCK")
     else:
-        import psutil
-
         return psutil.Process(pid).create_time()
 
 
 def usable_cpu_count() -> int:
-    """Return the number of CPUs that this process may run on."""
+    """Return the number of CPUs that this process may run on, which ``PYTHON_CPU_COUNT`` does not change."""
     if sys.platform == "linux":
         return len(os.sched_getaffinity(0))
     else:

@@ -1,7 +1,5 @@
 """User accounts, and paths that other users can change."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -4,8 +4,6 @@ Developers of clients in other languages read these errors, so they show ``null`
 Python literals.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any, Final

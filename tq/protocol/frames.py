@@ -5,8 +5,6 @@ frame within one read is copied once. A larger frame is collected in parts that 
 buffer would be reallocated repeatedly, and many such buffers would fragment the heap.
 """
 
-from __future__ import annotations
-
 import struct
 
 from tq import limits

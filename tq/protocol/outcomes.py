@@ -1,7 +1,5 @@
 """Builds the outcomes of attempts within the protocol's size limits, for workers and client sessions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The client's side of a broker connection, without I/O: HELLO, decoding and keepalives."""
 
-from __future__ import annotations
-
 import enum
 import hashlib
 from collections.abc import Iterator, Sequence

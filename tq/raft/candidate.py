@@ -10,8 +10,6 @@
   it has rejected a candidate's outdated log, because it may then be the only node that can win.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import assert_never
 

@@ -1,7 +1,5 @@
 """Delivers committed entries to the state machine exactly once and in order, or a snapshot if they were compacted."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

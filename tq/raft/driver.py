@@ -12,8 +12,6 @@ Messages from peers gain nothing from batching, and their senders are waiting. T
 runs a pass directly, through ``Node.run_now``.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable

@@ -28,8 +28,6 @@ Rejected alternatives:
 - Treating a lost connection as the signal. A router that drops all connections would depose a healthy leader.
 """
 
-from __future__ import annotations
-
 from tq import limits
 from tq.raft.log.journal import Journal
 from tq.raft.messages import RequestVote, Vote

@@ -12,8 +12,6 @@
 - Truncation must wait for a sync in progress. The append is deferred until then, and a later append replaces it.
 """
 
-from __future__ import annotations
-
 from tq.errors import DataDamaged, InternalError
 from tq.raft.log.damage_messages import KEEP_DIRECTORY_ADVICE, REBUILD_COMMAND
 from tq.raft.log.journal import Journal

@@ -26,8 +26,6 @@ during a *tick*, a call that the node makes when there is work to do.
   their progress when they are promoted.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 

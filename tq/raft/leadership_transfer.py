@@ -4,8 +4,6 @@ PySyncObj does not transfer leadership to a peer that lacks an entry, so nothing
 The transfer ends at a deadline even if no new leader was elected, and proposals then resume.
 """
 
-from __future__ import annotations
-
 from tq import limits
 from tq.errors import Backpressure
 from tq.raft.pysyncobj_adapter import SyncObjAdapter

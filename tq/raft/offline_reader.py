@@ -1,7 +1,5 @@
 """Read-only access to the log of a stopped node, including its uncommitted entries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """The leader's replication state for one peer."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

@@ -3,8 +3,6 @@
 A proposer learns the outcome from the committed entry at the returned index, or from a role change.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from tq import limits

@@ -19,8 +19,6 @@ No protocol method is overridden. Upgrades of the library are manual: change ``V
 only after the tests and the simulation have passed with the new version.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Sequence
 from functools import partial

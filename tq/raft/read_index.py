@@ -1,7 +1,5 @@
 """Linearizable reads (ReadIndex). Each read waits until a majority confirms the leadership after the read arrived."""
 
-from __future__ import annotations
-
 from collections import deque
 
 import attrs

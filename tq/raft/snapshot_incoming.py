@@ -11,8 +11,6 @@
   left for the entries that arrive during the installation.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import deque
 from collections.abc import Callable

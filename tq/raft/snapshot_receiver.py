@@ -9,8 +9,6 @@ entries after that one. When the sender falls silent, the reports continue for a
 between ``PATIENCE_S_MIN`` and ``SNAPSHOT_KEEP_MS``. Waiting for a lost sender thus costs no more than starting again.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq import limits

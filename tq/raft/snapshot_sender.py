@@ -9,8 +9,6 @@
 - Any other response without progress triggers nothing, so duplicate responses do not multiply the traffic.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

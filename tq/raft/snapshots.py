@@ -17,8 +17,6 @@ The file names are:
     snapshot/<index>-<term>-<size>-<digest>.whole   complete, and waiting to be installed
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,12 +1,11 @@
 """Access to the callbacks that an asyncio loop is about to run, and to the thread's running and current loops."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import Context as Variables
 from typing import Any
+lazy import asyncio
 
 
 def running_loop() -> Any:
@@ -41,7 +40,6 @@ def without_running_loop() -> AbstractContextManager[None]:
 
 @contextmanager
 def _without_running_loop() -> Iterator[None]:
-    import asyncio
 
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     if task is not None:
@@ -61,8 +59,6 @@ def preserve_current_loop() -> Iterator[None]:
 
     If the thread had no loop, it keeps an open loop that the block has set.
     """
-    import asyncio
-
     before = _peek_current_loop()
     try:
         yield
@@ -86,7 +82,6 @@ def asyncio_probe(probe: Callable[[], Coroutine[Any, Any, bool]]) -> Callable[[]
     """Turn a coroutine function into a probe that runs on the standard loop, whichever loop the app has selected."""
 
     def run() -> bool:
-        import asyncio
 
         with asyncio.Runner(debug=False, loop_factory=asyncio.SelectorEventLoop) as runner:
             return runner.run(probe())

@@ -1,12 +1,13 @@
 """Finds out how asyncio tasks wait for each other, and what they have inherited."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
+lazy import asyncio
+
+lazy import anyio
 
 from tq.runtime.asyncio_loop import asyncio_probe
 from tq.runtime.capability import Capability
@@ -87,9 +88,6 @@ def has_unretrieved_exception(task: Any) -> bool:
 
 @asyncio_probe
 async def _probe_anyio_scopes() -> bool:
-    import asyncio
-
-    import anyio
 
     with anyio.CancelScope() as scope:
         host = scope._host_task  # type: ignore[attr-defined]

@@ -5,8 +5,6 @@ their public ``call_at`` and ``call_later``. A timeout's target is found among t
 to.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Probes whether a private part of a library still behaves as tq expects. Tests cover those of Python itself."""
 
-from __future__ import annotations
-
 import threading
 import warnings
 from collections.abc import Callable

@@ -1,10 +1,11 @@
 """Finds out where a suspended coroutine is blocked."""
 
-from __future__ import annotations
-
 import gc
 from types import AsyncGeneratorType, FrameType
 from typing import Any, Final
+lazy import asyncio
+
+lazy import trio
 
 from tq.runtime.asyncio_loop import asyncio_probe
 from tq.runtime.capability import Capability
@@ -51,9 +52,6 @@ def _is_joining(frames: list[FrameType]) -> bool:
 
 
 def _probe_joins() -> bool:
-    import asyncio
-
-    import trio
 
     results = []
 

@@ -3,8 +3,6 @@
 A finalizer cannot raise, so ``raise_after_statement`` does that for it.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import warnings

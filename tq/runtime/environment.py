@@ -1,7 +1,5 @@
 """Reads the environment that a new program inherits."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -4,8 +4,6 @@ Python compiles such a block once as an exception handler, and again for each wa
 Only the handler is recognizable, but all copies have the same source positions.
 """
 
-from __future__ import annotations
-
 import dis
 from functools import lru_cache
 from itertools import pairwise

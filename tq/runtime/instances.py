@@ -1,7 +1,5 @@
 """Lists the instances of a class, which only the garbage collector knows."""
 
-from __future__ import annotations
-
 import gc
 from typing import Any
 

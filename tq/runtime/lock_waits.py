@@ -4,8 +4,6 @@ A thread that blocks in C has no frame for that call, so the instruction that ma
 work to finish, such as ``Event.wait``, ``Thread.join`` and ``Future.result``, do not count. Neither do sleeps and I/O.
 """
 
-from __future__ import annotations
-
 import dis
 import enum
 import itertools

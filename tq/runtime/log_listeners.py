@@ -1,7 +1,5 @@
 """Finds the running ``QueueListener`` objects. A ``QueueHandler`` need not refer to its listener, but a thread does."""
 
-from __future__ import annotations
-
 from logging.handlers import QueueListener
 
 from tq.runtime.frames import frames_from, module_of, thread_frames

@@ -1,7 +1,5 @@
 """Shares one tool ID of ``sys.monitoring`` among tq's listeners, because Python has only two unassigned IDs."""
 
-from __future__ import annotations
-
 import atexit
 import sys
 import threading

@@ -3,8 +3,6 @@
 All of them are reentrant, so an interrupted thread can release those that it still owns.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """Probes every capability when a worker or one of its child processes starts."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

@@ -3,11 +3,11 @@
 Neither trio nor asyncio offers this to other threads, so the loop's own stack frame is inspected.
 """
 
-from __future__ import annotations
-
 import contextvars
 from types import FrameType
 from typing import Final
+
+lazy import trio
 
 from tq.runtime.capability import Capability
 from tq.runtime.frames import current_frames
@@ -32,7 +32,6 @@ async def _finds_own_variables() -> bool:
 
 
 def _probe_trio() -> bool:
-    import trio
 
     return trio.run(_finds_own_variables)
 

@@ -4,8 +4,6 @@ The interpreter raises the exception when the thread next runs Python code, so a
 has at most one pending exception.
 """
 
-from __future__ import annotations
-
 import ctypes
 import logging
 import threading

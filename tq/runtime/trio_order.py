@@ -8,8 +8,6 @@ Trio also orders timers with equal deadlines by their memory address. Such ties 
 timers are numbered in the order in which they were set instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from heapq import heappush

@@ -1,9 +1,9 @@
 """Lists the timeouts around a trio task."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final
+
+lazy import trio
 
 from tq.runtime.capability import Capability
 
@@ -26,7 +26,6 @@ def _enclosing_timeouts(task: Any) -> list[Any]:
 
 
 def _probe_cancel_scopes() -> bool:
-    import trio
 
     async def main() -> bool:
         hour_s = 3600

@@ -4,8 +4,6 @@ Python evaluates annotations on first access. That raises ``NameError`` for a cl
 only for type checkers. These helpers leave such names as forward references, which are resolved when they are needed.
 """
 
-from __future__ import annotations
-
 import annotationlib
 import inspect
 from collections.abc import Callable

@@ -6,8 +6,6 @@ A class is looked up only in modules that are already imported, because data sto
 code runs.
 """
 
-from __future__ import annotations
-
 import sys
 from operator import attrgetter
 from typing import Any, Final

@@ -5,8 +5,6 @@ same signature (see ``tq.serialization.typed_json``). tq deliberately has no cod
 decoding, such as pickle.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Hashable, Mapping

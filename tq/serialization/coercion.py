@@ -7,8 +7,6 @@ match, and a codec may fall back to another format. Coercing any earlier would c
 For the same reason, ``equal_values`` applies only after the coerced value has been rejected too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

@@ -5,8 +5,6 @@ Values pass through JSON, so a string may become a UUID and a list may become a 
 match.
 """
 
-from __future__ import annotations
-
 import collections.abc as abc
 import datetime
 import enum

@@ -5,8 +5,6 @@ constructors of user classes can change values, which ``typed_json`` detects wit
 step (see ``coercion``).
 """
 
-from __future__ import annotations
-
 import decimal
 import enum
 import fractions
@@ -594,7 +592,7 @@ class RecordField(NamedTuple):
     converter: Converter
 
 
-_MISSING: Final = object()
+_MISSING = sentinel("_MISSING")
 
 
 class RecordConverter(ClassConverter):

@@ -4,11 +4,9 @@ A codec may depend on a service, such as a key store. If a durable task's functi
 take a path that no replay repeats, or end in the middle of a replay and be paused although its code has not changed.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NoReturn, Protocol, TypeVar
+from typing import Any, Final, NoReturn, Protocol
 
 from tq.errors import InvalidRequest
 from tq.serialization.codecs import BYTES, JSON, Codec, JsonCodec
@@ -17,7 +15,6 @@ from tq.serialization.model_defaults import iter_models
 from tq.serialization.set_order import SetOrder, ordering_sets
 from tq.util.running_task import CURRENT_CONTEXT
 
-T = TypeVar("T")
 TRIES_MAX: Final = 3
 _REDACTED_REASON: Final = "the value does not fit its declared type (details are omitted because the codec encrypts)"
 
@@ -88,7 +85,7 @@ class _GuardedCodec:
     def decode(self, data: bytes, content_type: str, hint: Any) -> Any:
         return self._call(self._codec.decode, data, content_type, hint)
 
-    def _call(self, method: Callable[..., T], *args: Any) -> T:
+    def _call[T](self, method: Callable[..., T], *args: Any) -> T:
         tries_left = TRIES_MAX
         while True:
             try:

@@ -5,8 +5,6 @@ A header would not reach the next task of a chain, and would make a repeated sub
 earlier release. Every JSON parser ignores the mark, and ``duplicates.py`` already compares payloads by their values.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress

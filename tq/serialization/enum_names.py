@@ -8,8 +8,6 @@ A value is rejected if its checksum matches a name that now has another value. I
 renamed, which is harmless.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Collection, Iterator, Mapping

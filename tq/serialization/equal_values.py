@@ -4,8 +4,6 @@ A candidate is built through the standard library's base class or protocol, and 
 it is the same value. This is the last resort for a value that a codec has rejected twice (see ``coercion``).
 """
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import enum

@@ -1,7 +1,5 @@
 """Formatting of values, types and locations for serialization errors."""
 
-from __future__ import annotations
-
 import sys
 import types
 import typing

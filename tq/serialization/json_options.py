@@ -1,7 +1,5 @@
 """The forms in which ``JsonCodec`` writes values and keys, and a way to switch to the latter."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Final, NamedTuple

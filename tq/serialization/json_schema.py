@@ -4,8 +4,6 @@ The empty schema ``{}`` stands for any type that is not supported here. The code
 it.
 """
 
-from __future__ import annotations
-
 import collections.abc as abc
 import datetime
 import enum

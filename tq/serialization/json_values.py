@@ -7,8 +7,6 @@ For speed, a container of scalars is checked by the set of its items' classes, a
 problem has been found.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 import math

@@ -1,7 +1,5 @@
 """What the functions that visit every part of a value need to know about its class, decided once per class."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Advice for the classes of tq and of popular libraries that cannot be serialized. The libraries are not imported."""
 
-from __future__ import annotations
-
 from typing import Final
 
 MISSING_VALUE_ADVICE: Final = "Replace it with None, and allow None in its type hint, as in `float | None`"

@@ -3,8 +3,6 @@
 These functions never modify their argument, and return that same object if there is nothing to replace.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Iterable, Mapping, Set

@@ -3,14 +3,19 @@
 ``compatibility`` uses these rules when a workflow is built, and ``workflows/result_conversion`` when a task runs.
 """
 
-from __future__ import annotations
-
 import collections
 import collections.abc as abc
 import typing
 from collections.abc import Callable, Iterable, Iterator
 from types import GenericAlias
-from typing import Any, Final, Union, get_args, get_origin
+from typing import (
+    Any,
+    Final,
+    TypeVar,  # noqa: TID251 - Users' annotations contain them.
+    Union,
+    get_args,
+    get_origin,
+)
 
 import attrs
 
@@ -129,7 +134,7 @@ def _compose(first: Callable[[Any], Any], second: Callable[[Any], Any]) -> Calla
 
 def is_untyped(hint: Any) -> bool:
     """Return whether a hint accepts any value, either by design or because it cannot be resolved."""
-    return hint is Any or hint is object or isinstance(hint, (typing.TypeVar, typing.ForwardRef, UnresolvedHint, str))
+    return hint is Any or hint is object or isinstance(hint, (TypeVar, typing.ForwardRef, UnresolvedHint, str))
 
 
 def stream_type(hint: Any, *, is_async: bool) -> Any:

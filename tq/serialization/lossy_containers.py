@@ -1,7 +1,5 @@
 """Detects the containers of form data, headers and rows that hold more than their JSON form."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

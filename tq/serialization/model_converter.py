@@ -1,7 +1,5 @@
 """The converter for Pydantic models, which write and read their own JSON."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping, Sequence
 from contextvars import ContextVar

@@ -7,8 +7,6 @@ To write an unset field, this module marks it as set in a copy of the model. Unl
 also works inside sets and with the model's own serializers.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Collection, Iterator, Mapping, Set
 from itertools import chain, repeat

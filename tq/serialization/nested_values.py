@@ -1,7 +1,5 @@
 """Visits and replaces the values inside collections, dataclasses, attrs classes and Pydantic models."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ tq itself writes a ``Decimal`` as a string. Numbers are accepted only in a secon
 convert, so that no stored value changes its meaning and other payloads cost nothing.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Converts NumPy's arrays and scalars, most of which do not inherit from Python's, without importing NumPy."""
 
-from __future__ import annotations
-
 import math
 import sys
 from typing import Any

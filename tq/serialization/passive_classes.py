@@ -3,8 +3,6 @@
 Such a class cannot change its values, so they need no round trip before they are sent.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 from functools import cache

@@ -3,8 +3,6 @@
 This module never imports Pydantic. A program that has a model has already imported it.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any, Literal, get_args, get_origin

@@ -1,14 +1,18 @@
 """Resolves the field types of a class, including quoted, inherited and generic ones."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import re
 import sys
 import typing
 from types import ModuleType
-from typing import Any, Final, get_args, get_origin
+from typing import (
+    Any,
+    Final,
+    TypeVar,  # noqa: TID251 - Users' annotations contain them.
+    get_args,
+    get_origin,
+)
 
 import attrs
 
@@ -138,7 +142,7 @@ def _declaring_class(cls: type, name: str) -> Any:
 
 def substitute_variables(hint: Any, variables: TypeVariables) -> Any:
     """Replace the type variables in a hint with their values."""
-    if isinstance(hint, typing.TypeVar):
+    if isinstance(hint, TypeVar):
         return variables.get(hint, hint)
     parameters = getattr(hint, "__parameters__", ())
     # A bare generic class, such as ``Box``, also has ``__parameters__``, but those are its own variables.

@@ -3,8 +3,6 @@
 Each hint is resolved separately, so that one that only type checkers can see does not affect the others.
 """
 
-from __future__ import annotations
-
 import annotationlib
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """Compares a value with its deserialized copy, and locates the first difference."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import decimal
@@ -21,7 +19,7 @@ from tq.serialization.library_advice import library_advice
 from tq.serialization.numpy_scalars import from_array, from_numpy
 from tq.serialization.pydantic_models import is_model, model_contents
 
-_MISSING: Final = object()
+_MISSING = sentinel("_MISSING")
 """Stands for a field that was never set."""
 
 

@@ -1,7 +1,5 @@
 """Converters for standard types that are written as a single string or number, such as dates, UUIDs and paths."""
 
-from __future__ import annotations
-
 import base64
 import datetime
 import decimal

@@ -7,8 +7,6 @@ A model is written from a copy whose sets iterate in sorted order. Sorting the J
 of its parts are sets, and aliases and custom serializers hide that. Step keys depend on the order, so it cannot change.
 """
 
-from __future__ import annotations
-
 import datetime
 import enum
 import ipaddress

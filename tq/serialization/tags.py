@@ -1,7 +1,5 @@
 """Tagged objects, such as ``{"tq:Order": value}``, which represent a value that JSON lacks or would confuse."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tq.serialization.json_values import ConversionError

@@ -1,7 +1,5 @@
 """Hashes the structure of a task's result type, so that two releases can tell whether they return the same type."""
 
-from __future__ import annotations
-
 import enum
 from hashlib import blake2b
 from typing import Annotated, Any, Final, Literal, TypeAliasType, Union, get_args, get_origin

@@ -16,8 +16,6 @@ Rejected alternatives:
   loses the annotations of recursive types, and does not resolve quoted names.
 """
 
-from __future__ import annotations
-
 import collections
 import collections.abc as abc
 import dataclasses
@@ -28,7 +26,13 @@ import sys
 import typing
 from decimal import Decimal
 from functools import partial
-from typing import Any, Final, get_args, get_origin
+from typing import (
+    Any,
+    Final,
+    TypeVar,  # noqa: TID251 - Users' annotations contain them.
+    get_args,
+    get_origin,
+)
 
 import attrs
 
@@ -308,7 +312,7 @@ class _ConverterBuilder:
             return self._build_once(text, lambda: self._build_forward_ref(text))
         if hint is Any or hint is object:
             return UntypedConverter()
-        if isinstance(hint, typing.TypeVar):
+        if isinstance(hint, TypeVar):
             return self._build_once(hint, partial(self._build_type_variable, hint))
         if isinstance(hint, sentinel):
             return SentinelConverter(hint)

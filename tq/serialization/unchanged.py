@@ -4,8 +4,6 @@
 module proves that for common classes without its case analysis, and leaves every other pair of values to it.
 """
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import uuid

@@ -9,8 +9,6 @@ Other members are tagged only if they share their ``family`` with a user's class
 Untagged data is read by the rules of ``unions``, so that stored values and those of other clients keep their meaning.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from functools import cached_property

@@ -12,8 +12,6 @@ With a recursive type, each member would convert every level again, which takes 
 type therefore memoize their results while one value is converted.
 """
 
-from __future__ import annotations
-
 import enum
 import threading
 import types

@@ -4,8 +4,6 @@ The protocol implementation therefore detects duplicate responses and responses 
 the broker's owner calls ``serve`` and the client calls ``take``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

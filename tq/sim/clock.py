@@ -1,7 +1,5 @@
 """A clock that only advances when a test or the simulator advances it."""
 
-from __future__ import annotations
-
 
 class VirtualClock:
     """A clock that starts at 1,000 ms of monotonic time and at the Unix time ``wall_ms``.

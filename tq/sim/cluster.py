@@ -5,8 +5,6 @@ responses. The Raft checkers inspect every committed entry and every leader as t
 observed is checked afterwards, by ``checkers/history.py`` and ``checkers/replay.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq import config

@@ -3,8 +3,6 @@
 The simulator decides when each sync runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.errors import InternalError

@@ -25,8 +25,6 @@ Tests can inject these faults:
   restores the disk.
 """
 
-from __future__ import annotations
-
 import copy
 import errno
 from collections.abc import Callable

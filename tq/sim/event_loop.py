@@ -1,7 +1,5 @@
 """The discrete-event loop that drives simulated Raft groups and broker clusters."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 

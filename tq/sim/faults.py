@@ -1,11 +1,8 @@
 """Seeded random fault injection for a simulated cluster. The caller advances time and drives clients between faults."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from typing import TypeVar
 
 from tq.errors import Backpressure, DataDamaged, InvalidRequest, NotLeader
 from tq.raft.log import term_store, voter_lists
@@ -19,8 +16,6 @@ from tq.sim.disk import PowerLoss
 from tq.sim.host import Host
 from tq.sim.random import SeededRandom
 from tq.system import Disk, Random
-
-T = TypeVar("T")
 
 SYNC_MS = (None, None, (1, 5), (5, 40), (20, 100))
 DELAY_MS = ((1, 3), (1, 3), (1, 15), (5, 60))
@@ -120,7 +115,7 @@ class FaultInjector:
                     self.log.append(f"{self.cluster.now_ms} {FAULT_LABELS.get(name, name)} ({host.name})")
                 return
 
-    def _choose(self, choices: Sequence[T]) -> T:
+    def _choose[T](self, choices: Sequence[T]) -> T:
         return choices[self.random.below(len(choices))]
 
     # ---- processes and machines -----------------------------------------------------------------------

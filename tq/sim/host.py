@@ -5,8 +5,6 @@ pass runner. The store is in memory, and reverts to its last checkpoint when the
 work that is due, in the same order as the real event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import attrs

@@ -1,7 +1,5 @@
 """A reference model for task listings, which derives each task's state at every index from log events alone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 

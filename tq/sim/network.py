@@ -5,8 +5,6 @@ the partition heals. The receiver may time out in the meantime. When a process d
 When a machine loses power, they receive nothing until it has rebooted and resets the unknown connection.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import deque
 from collections.abc import Iterable

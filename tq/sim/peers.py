@@ -3,8 +3,6 @@
 The production ``PeerTable`` still makes all decisions about connections.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from tq import limits

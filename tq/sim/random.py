@@ -1,8 +1,6 @@
 """A reproducible source of randomness."""
 # ruff: noqa: TID251 - plays world.Random
 
-from __future__ import annotations
-
 import random
 
 

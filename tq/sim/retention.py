@@ -3,8 +3,6 @@
 It follows the other phases, because the history checker must be able to read the final state of every task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -8,8 +8,6 @@ At the end, the scenario clears all faults. The cluster must then finish all wor
 node. The run is validated by the Raft checkers, by the client and worker history, and by a replay of the log.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq.broker.broker import Broker

@@ -1,7 +1,5 @@
 """Tracks which of a node's log entries are synced and would survive a power loss, for the Raft checkers."""
 
-from __future__ import annotations
-
 from tq.raft.commit_queue import Entry
 from tq.raft.log.journal import Journal
 

@@ -5,8 +5,6 @@ that misbehave. The same seed and tq version always produce the same run, so eac
 docs/internals/testing.md describes what is and is not simulated.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, Final

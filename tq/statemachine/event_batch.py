@@ -5,8 +5,6 @@ therefore stored as one *run*, and are expanded into rows only when they are ite
 took 5% of a broker's time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import repeat
 from typing import NamedTuple

@@ -18,8 +18,6 @@ Invariants:
 - The highest applied format is part of the state and of its snapshots, so an older version refuses to open it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -17,8 +17,6 @@ uncoordinated writers, the highest rank wins regardless of who writes last.
 | "yt", expiry time (u64), the hashes  | empty                                                           |
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tq import limits

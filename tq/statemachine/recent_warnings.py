@@ -5,8 +5,6 @@ options. The records are kept in memory, so they need no log format. They are lo
 depend on them.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from typing import Final, Literal, NamedTuple
 

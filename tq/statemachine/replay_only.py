@@ -10,8 +10,6 @@ has its checkpoint at another entry. Golden logs (``tests/integration/upgrade/lo
 Only ``tq/statemachine`` imports this module. A released value never changes.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 # ---- Format 4 (release 0.3.0) ----

@@ -18,8 +18,6 @@ JobStatus
     started.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 

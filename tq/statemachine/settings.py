@@ -4,8 +4,6 @@ A node with a different value would compute a different state, so these settings
 stored. A node's own configuration matters only while it is the leader, which proposes it as ``SettingsSet``.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import attrs

@@ -1,7 +1,5 @@
 """Lazy iteration over the rows of a store table, one page at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

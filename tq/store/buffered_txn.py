@@ -13,8 +13,6 @@ hook. That table's written keys are therefore kept in order, so that a scan need
 Durability is unchanged, because the store flushes the changes before it commits.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterable
 from typing import Final

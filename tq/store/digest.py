@@ -8,8 +8,6 @@ are never empty. Its rows follow in key order, each as a u16 key length, a u32 v
 numbers are big-endian.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Iterator

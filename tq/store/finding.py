@@ -1,7 +1,5 @@
 """The stored description of corruption that was found in a store that remains in use."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from threading import Lock
 from typing import Final

@@ -16,13 +16,11 @@ Rejected alternatives:
 - Copying the file directly. Its pages change, and LMDB would lock out the open write transaction.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import lmdb
 
@@ -38,8 +36,6 @@ from tq.store.store import CopyAborted, CopyFailed, RowPosition
 from tq.store.tables import Table
 from tq.store.txn import Pair
 from tq.system import File
-
-_Step = TypeVar("_Step")
 
 PIPE_BYTES = 1 * MIB
 VERIFY_PAUSE_S = 0.001  # Verification needs the GIL, so it leaves the event loop this much time after each batch.
@@ -104,17 +100,17 @@ class LmdbCopy:
             for batch in self._run_steps(read_batches(self._txn, self._databases, table)):
                 yield table, batch.to_rows()
 
-    def _read_pages(self, read: Callable[[Pages], Iterator[_Step]]) -> Iterator[_Step]:
+    def _read_pages[Step](self, read: Callable[[Pages], Iterator[Step]]) -> Iterator[Step]:
         """Yield the steps of ``read``, which parses the checkpoint's pages without LMDB."""
 
-        def start() -> Iterator[_Step]:
+        def start() -> Iterator[Step]:
             if self._header is None:
                 raise CorruptPage("the header of the last commit is invalid")
             yield from read(Pages(self._file, self._header))
 
         return self._run_steps(start())
 
-    def _run_steps(self, steps: Iterator[_Step]) -> Iterator[_Step]:
+    def _run_steps[Step](self, steps: Iterator[Step]) -> Iterator[Step]:
         """Yield from ``steps``, and keep the transaction from ending during each one."""
         while True:
             with self._lock:

@@ -5,8 +5,6 @@ is already in the data directory is hard-linked instead of copied, so that it ne
 name until the installation has finished.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ rows. A large value is in consecutive *overflow* pages. The main tree lists the 
 unused pages.
 """
 
-from __future__ import annotations
-
 import mmap
 import struct
 import sys

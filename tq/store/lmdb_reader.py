@@ -3,8 +3,6 @@
 The reader takes no lock and changes no file. It selects the commit from which a broker would start.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager

@@ -8,8 +8,6 @@ A checksum cannot show that a row is missing. ``read_batches`` therefore also ch
 and that a search finds each one. Those checks apply to format 1 as well.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, repeat
 from operator import add

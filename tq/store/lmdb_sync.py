@@ -21,8 +21,6 @@ Rejected alternatives:
 - Collecting changes in memory and writing them on a thread. Every scan would have to merge two sorted sources.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from threading import Lock
 from typing import Final

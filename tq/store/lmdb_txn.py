@@ -12,8 +12,6 @@ methods. Scans can share it, because they finish before any other call moves it.
 checksum inline, and call ``strip_checksum`` only if it does not match.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NoReturn

@@ -7,8 +7,6 @@ that its pages are not reused.
 The daily scan counts the rows only of tables that fit in one of its steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from crc32c import crc32c

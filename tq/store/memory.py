@@ -5,8 +5,6 @@ that is added and deleted between two scans never reaches it. An undo log keeps 
 changed since the last commit. That commit's own undo log is kept until it is synced, for simulated power losses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
 from struct import Struct

@@ -18,8 +18,6 @@ run on another thread. Only one checkpoint is in progress at a time.
   watch the free disk space. Growth or a rollback aborts it, and its ``read`` then raises ``CopyAborted``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple, Protocol
 

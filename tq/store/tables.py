@@ -1,7 +1,5 @@
 """The store's tables. Each is an ordered map from bytes to bytes, and a named database in LMDB."""
 
-from __future__ import annotations
-
 import enum
 
 

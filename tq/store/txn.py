@@ -4,8 +4,6 @@
 Scans return lists of at most ``limit`` rows, so a caller may change a table while iterating over the result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Protocol
 

@@ -1,8 +1,6 @@
 """The operating system's clocks."""
 # ruff: noqa: TID251 - only this module may read the clocks
 
-from __future__ import annotations
-
 import time
 
 

@@ -1,7 +1,5 @@
 """The interfaces through which deterministic code uses the clock, randomness and the disk."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

@@ -1,8 +1,6 @@
 """The operating system's source of randomness."""
 # ruff: noqa: TID251 - only this module may generate random numbers
 
-from __future__ import annotations
-
 import os
 import random
 

@@ -5,8 +5,6 @@ waits, it drives the simulation, and lets the other coroutines of its loop run b
 coroutine sleeps instead.
 """
 
-from __future__ import annotations
-
 from types import TracebackType
 from typing import Any, Self, Unpack
 
@@ -15,7 +13,7 @@ import anyio.lowlevel
 from tq.client.async_client import AsyncClient, AsyncEvents
 from tq.client.calls import Call, RequestFactory, Subscription
 from tq.client.core import ClientCore
-from tq.client.effects import Effect, Operation, T
+from tq.client.effects import Effect, Operation
 from tq.client.filters import EventFilters
 from tq.client.ids import TaskId
 from tq.client.io.runner import AsyncRunner
@@ -41,7 +39,7 @@ class SimulatedAsyncDriver(AsyncRunner):
     def __init__(self, sync_driver: SimulatedDriver) -> None:
         self.sync_driver = sync_driver
 
-    async def run(self, operation: Operation[T]) -> T:
+    async def run[T](self, operation: Operation[T]) -> T:
         """Run a client operation, and then report any tasks that it submitted or retried to the simulation.
 
         ``tq.testing.inline`` uses that report to run the tasks before the client's call returns.

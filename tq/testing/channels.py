@@ -4,8 +4,6 @@ A ``def`` handler drives the simulation until its response arrives. A coroutine 
 which is paused when the response arrives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.attempt.requests import READ_WAIT_MS, Acquire, Callback, ReadLog, Request, RowAdder, Settle

@@ -1,7 +1,5 @@
 """The real ``Client``, running against a simulation. Only its I/O driver is replaced."""
 
-from __future__ import annotations
-
 from copy import copy
 from typing import Any, Self, Unpack
 

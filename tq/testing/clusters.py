@@ -1,7 +1,5 @@
 """``cluster``, which simulates several broker nodes in the test's process and injects faults."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Any

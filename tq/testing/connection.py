@@ -4,8 +4,6 @@ Bytes travel through the simulator's socket (``tq/sim/client.py``), so the broke
 partition they stay buffered, as in a kernel, and are delivered when it heals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

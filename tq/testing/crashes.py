@@ -1,7 +1,5 @@
 """``crash_at_each_step``, which checks that a durable task has the same outcome wherever its worker dies."""
 
-from __future__ import annotations
-
 import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping

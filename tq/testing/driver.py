@@ -4,8 +4,6 @@ Instead of using threads and sockets, it advances the simulation until the respo
 the same (``async_client.py``), whereas those of handlers sleep while the simulation runs.
 """
 
-from __future__ import annotations
-
 import queue as stdlib_queue
 import threading
 from collections.abc import Callable
@@ -13,10 +11,11 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import attrs
+lazy import anyio.lowlevel
 
 from tq.client.calls import Call, RequestFactory, Subscription
 from tq.client.core import ClientCore, Close, Connect, Wait
-from tq.client.effects import Effect, Operation, T
+from tq.client.effects import Effect, Operation
 from tq.client.io.runner import Runner
 from tq.errors import WaitTimeout
 from tq.protocol import messages as m
@@ -67,7 +66,7 @@ class SimulatedDriver(Runner):
 
     # ---- callers --------------------------------------------------------------------------------------------
 
-    def run(self, operation: Operation[T]) -> T:
+    def run[T](self, operation: Operation[T]) -> T:
         """Run a client method to its end. Inside ``tq.testing.inline``, also run the tasks that it has submitted."""
         with self._runtime.driving():
             result = super().run(operation)
@@ -344,7 +343,6 @@ def _earliest(*times_ms: int | None) -> int:
 
 
 async def yield_to_other_coroutines(turns: int) -> None:
-    import anyio.lowlevel
 
     for _ in range(turns):
         await anyio.lowlevel.checkpoint()

@@ -4,8 +4,6 @@ A paused task is tried again indefinitely, and a try can succeed if another work
 time. A pause is *lasting* once enough time has passed for a whole cycle of tries, including the most patient one.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.client.ids import to_text

@@ -17,8 +17,6 @@ Running the loop in the test's thread, directly or in trio's guest mode, was rej
 loop there. Trio's ``MockClock`` was rejected because it jumps ahead on its own, past the cluster's events.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from abc import ABC, abstractmethod

@@ -3,19 +3,15 @@
 Override the ``tq_app`` fixture to return your app, then use ``tq_inline``, ``tq_memory_broker`` or ``tq_cluster``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from datetime import datetime
 
 import pytest
 
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from tq.testing import Cluster, Inline, MemoryBroker
-    from tq.testing.simulation import Simulation
+lazy from tq.testing import Cluster, Inline, MemoryBroker, cluster, inline, memory_broker
+lazy from tq.testing.simulation import Simulation
 
 
 @pytest.fixture
@@ -44,8 +40,6 @@ def tq_start() -> datetime | None:
 @pytest.fixture
 def tq_inline(request: pytest.FixtureRequest, tq_app: Any, tq_seed: int, tq_start: datetime | None) -> Iterator[Inline]:
     """An in-memory broker that runs the tasks of ``tq_app`` when they are submitted. See ``tq.testing.inline``."""
-    from tq.testing import inline
-
     yield from _run_simulation(request, inline(tq_app, seed=tq_seed, start=tq_start))
 
 
@@ -54,8 +48,6 @@ def tq_memory_broker(
     request: pytest.FixtureRequest, tq_app: Any, tq_seed: int, tq_start: datetime | None
 ) -> Iterator[MemoryBroker]:
     """An in-memory broker that ``tq_app`` submits to, with one worker. See ``tq.testing.memory_broker``."""
-    from tq.testing import memory_broker
-
     # ``_run_simulation`` yields once. The loop resumes it after the test, so that it can end the simulation.
     for broker in _run_simulation(request, memory_broker(seed=tq_seed, start=tq_start)):
         broker.run(tq_app)
@@ -67,8 +59,6 @@ def tq_cluster(
     request: pytest.FixtureRequest, tq_app: Any, tq_seed: int, tq_start: datetime | None
 ) -> Iterator[Cluster]:
     """A simulated three-node cluster that ``tq_app`` submits to, with one worker. See ``tq.testing.cluster``."""
-    from tq.testing import cluster
-
     # ``_run_simulation`` yields once. The loop resumes it after the test, so that it can end the simulation.
     for nodes in _run_simulation(request, cluster(seed=tq_seed, start=tq_start)):
         nodes.run(tq_app)

@@ -1,7 +1,5 @@
 """Implements ``answers={approval: True}``, which completes each promise of that type as soon as it is created."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

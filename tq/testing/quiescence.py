@@ -1,7 +1,5 @@
 """Detects that nothing more will happen in a simulation, so that a wait without a timeout fails instead of hanging."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Final, Protocol

@@ -17,8 +17,6 @@ A thread for each ``def`` handler was rejected, because the test's debugger, fix
 in another thread, for no gain. Greenlets were rejected as an invasive dependency, and waiting in real time as too slow.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterator

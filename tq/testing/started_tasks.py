@@ -1,7 +1,5 @@
 """Finds the tasks whose delays ``inline`` skips after a request."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from tq.errors import TqError

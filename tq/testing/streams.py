@@ -3,8 +3,6 @@
 The simulation keeps all of them, so a test can read them even after the task has finished.
 """
 
-from __future__ import annotations
-
 from tq.model.streams import StreamEntry
 from tq.testing.quiescence import QUIESCENCE_MS, WaitMonitor
 from tq.testing.runtime import SimRuntime

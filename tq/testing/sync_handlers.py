@@ -1,7 +1,5 @@
 """Runs ``def`` handlers in a simulation: nested on the stack of the thread that drives it, and in zero virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any

@@ -1,7 +1,5 @@
 """Captures the lines of tasks with ``store_log=True`` in a simulation, in the form that ``tq worker`` would store."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -19,8 +19,6 @@ Letting each thread run until its own wait ends was rejected, because two thread
 deadlock.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

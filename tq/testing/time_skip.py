@@ -4,15 +4,13 @@ A real client asks the broker every 30 seconds whether the task has finished. In
 the next timer, so the wait skips ahead to it. The skip ends early if the task finishes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 
 import attrs
 
 from tq import limits
-from tq.client.effects import Operation, Pause, T
+from tq.client.effects import Operation, Pause
 from tq.client.ids import TaskId, to_bytes
 from tq.client.operations.watches import Watch
 from tq.client.validation import to_ms
@@ -35,7 +33,7 @@ class TimeSkip(Pause):
     is_done: Callable[[], bool]
 
 
-def wait_with_skips(
+def wait_with_skips[T](
     driver: WaitMonitor,
     runtime: SimRuntime,
     operation: Operation[T],
@@ -61,7 +59,7 @@ def wait_with_skips(
         return (yield from _wait(driver, runtime, operation, is_done, timeout))
 
 
-def wait_for_any_with_skips(
+def wait_for_any_with_skips[T](
     driver: WaitMonitor, runtime: SimRuntime, operation: Operation[T], watch: Watch, wait: float | None
 ) -> Operation[T]:
     """Like ``wait_with_skips``, but for a wait that ends when any task of ``watch`` has finished."""
@@ -73,7 +71,7 @@ def wait_for_any_with_skips(
         )
 
 
-def _wait(
+def _wait[T](
     driver: WaitMonitor,
     runtime: SimRuntime,
     operation: Operation[T],

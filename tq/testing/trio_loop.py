@@ -1,7 +1,5 @@
 """Runs ``async def`` handlers on trio with the virtual clock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any
 

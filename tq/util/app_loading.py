@@ -1,7 +1,5 @@
 """The parts of loading an app that clients and apps share with the worker, which they must not import."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Final
 

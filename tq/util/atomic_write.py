@@ -1,7 +1,5 @@
 """Atomic replacement of the files that tq writes, such as keys, certificates and backups."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

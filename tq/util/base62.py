@@ -1,7 +1,5 @@
 """The digits and the checksum of a generated API key."""
 
-from __future__ import annotations
-
 import string
 from binascii import crc32
 from typing import Final

@@ -1,7 +1,5 @@
 """Recognition of characters that look like ASCII, and that get copied from web pages and word processors."""
 
-from __future__ import annotations
-
 from typing import Final
 
 CONFUSABLE_CHARACTERS: Final = {

@@ -1,7 +1,5 @@
 """Recognizes a credential in named JSON data, such as an argument, by the rules for headers and for tq's own keys."""
 
-from __future__ import annotations
-
 import re
 from itertools import starmap
 from typing import Any, Final

@@ -6,8 +6,6 @@ masked only if it is quoted as in a dict, or if its name or value could not be p
 Outside headers, a message such as "This field is required." is not masked under any name.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Finds the exceptions that led to another one."""
 
-from __future__ import annotations
-
 
 def find_cause_ids(
     error: BaseException, *, includes_contexts: bool = True, includes_suppressed: bool = False

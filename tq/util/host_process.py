@@ -1,7 +1,5 @@
 """Records whether tasks share this process with an application. Both the worker and the client depend on that."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -5,8 +5,6 @@ that gap. A reentrant lock, however, records its owner, so the interrupted threa
 risk of releasing another thread's lock. ``threading.Event``, ``Condition`` and ``queue.Queue`` contain plain locks.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from contextlib import suppress

@@ -4,8 +4,6 @@ attrs compiles each class's methods at import, which took a third of the time th
 ``lazy_frozen`` postpones that until one of them is first looked up. The class gets no ``__slots__``.
 """
 
-from __future__ import annotations
-
 import types
 from typing import TYPE_CHECKING, Any, Final
 

@@ -4,8 +4,6 @@ Nothing has to be registered. Each use looks at the libraries that the process h
 applies whatever the application imports, and in whichever order.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterable

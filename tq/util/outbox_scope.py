@@ -1,7 +1,5 @@
 """Tells the client's deterministic core that a submission is being stored in an outbox."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Human-readable counts, sizes and durations."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _BYTE_UNITS: Final = ("KiB", "MiB", "GiB", "TiB")

@@ -11,8 +11,6 @@ No process owns the broker. The kernel releases these locks however a process en
 The socket appears when the broker is ready. A broker exits when its socket is deleted, so a successor can take over.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping, Sequence

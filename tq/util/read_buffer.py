@@ -7,8 +7,6 @@ grows instead.
 Each thread has its own buffer. Code that a signal handler can reenter, such as the client's fast path, must not use it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Final

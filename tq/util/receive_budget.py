@@ -14,8 +14,6 @@ Rejected alternatives: reserving a message's full size before reading it, becaus
 minutes; and rejecting messages that do not fit, because a client would send the same megabytes repeatedly.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Final, Protocol

@@ -1,8 +1,7 @@
 """Parses the HTTP header ``Retry-After``."""
 
-from __future__ import annotations
-
 import datetime
+lazy from email.utils import parsedate_to_datetime
 
 
 def parse_retry_after(text: str) -> float:
@@ -10,8 +9,6 @@ def parse_retry_after(text: str) -> float:
     try:
         return max(map(float, text.split(",")))  # HTTP clients join repeated headers, as when a proxy adds its own.
     except ValueError:
-        from email.utils import parsedate_to_datetime  # This is slow to import, and dates are rare.
-
         moment = parsedate_to_datetime(text)
     # The date comes from another system, so it is compared with the real time, even in a test with virtual time.
     return (moment.replace(tzinfo=moment.tzinfo or datetime.UTC) - datetime.datetime.now(datetime.UTC)).total_seconds()

@@ -1,7 +1,5 @@
 """The context variables of the running task and step. They are here because the client's loggers need them too."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Durations in the public interface, which are a number of seconds or a ``timedelta``."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 type Seconds = float | timedelta

@@ -1,7 +1,5 @@
 """Untrusted text on a terminal: escaping for display, and suggested commands that can be pasted into a shell."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable

@@ -7,8 +7,6 @@ A flag around tq's log calls would not be enough. A ``QueueListener`` calls its 
 Django logs the errors of tq's commit hooks itself.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import sys

@@ -1,9 +1,8 @@
 """Suggestions for misspelled names."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Protocol
+lazy import difflib
 
 
 class Worker(Protocol):
@@ -36,6 +35,5 @@ def find_similar_types(type: str, names: list[str]) -> list[str]:
 def find_closest(name: str, candidates: Iterable[str]) -> list[str]:
     """Return a list with the candidate closest to ``name``, ignoring case, or an empty list if none is close."""
     by_folded_name = {other.casefold(): other for other in sorted(candidates)}
-    import difflib  # Only a program with a mistake pays for this import.
 
     return [by_folded_name[match] for match in difflib.get_close_matches(name.casefold(), by_folded_name, 1)]

@@ -4,8 +4,6 @@ A message can come from the state machine, an older broker or the client, none o
 address. The code that shows the message therefore adds the address. Messages put their commands in backticks.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Parses durations and sizes as people type them."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Final

@@ -1,7 +1,5 @@
 """Reading of keys, certificates and configuration files in the encodings that editors and other tools produce."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Warnings about an application's code, which are logged only once for each subject."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Final
 

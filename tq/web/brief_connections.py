@@ -5,13 +5,11 @@ The request occupies one of the application's web workers, so it ends when the l
 request instead sends probes, and continues for as long as the leader responds to them.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import anyio
 
@@ -22,8 +20,6 @@ from tq.model.enums import NO_PARTS
 from tq.protocol.addresses import is_embedded, split_addresses
 from tq.protocol.messages import ACTING_USER, FORWARDED_FOR
 from tq.system import Clock
-
-T = TypeVar("T")
 
 SILENCE_S: Final = 1.8
 """This leaves time to render the error page within two seconds, and exceeds ``overview.LEADER_TIMEOUT_S``."""
@@ -53,7 +49,7 @@ class BriefConnections:
         if (outage := self._outage) is not None and self._clock.monotonic_s() - outage[0] < OUTAGE_S:
             raise BrokerUnavailable(outage[1])
 
-    async def run(self, work: Callable[[AsyncClient, Visitor], Awaitable[T]], user: str, address: str) -> T:
+    async def run[T](self, work: Callable[[AsyncClient, Visitor], Awaitable[T]], user: str, address: str) -> T:
         """Call ``work`` with a client that acts for ``user``, and with the identity of that client's API key.
 
         Raises:

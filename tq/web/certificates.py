@@ -1,7 +1,5 @@
 """TLS certificates of ``tq web``, reloaded when their files change."""
 
-from __future__ import annotations
-
 import os
 import ssl
 

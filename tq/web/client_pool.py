@@ -4,11 +4,9 @@ Every request reaches the brokers with the caller's own key, so the web server m
 clients are closed whenever a new one is needed. If the pool is full, the least recently used idle client is closed.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 import anyio.abc
@@ -21,7 +19,6 @@ from tq.system import Clock
 CLIENTS_MAX = 200
 IDLE_S = 120.0
 CACHE_TTL_S = 1.0
-T = TypeVar("T")
 
 ClientFactory = Callable[[str | None, str], AsyncClient]
 """Creates a client from an API key and the caller's address."""
@@ -40,7 +37,7 @@ class ResponseCache:
         self._entries: dict[str, tuple[float, Any]] = {}  # (monotonic time of the fetch, response), by name.
         self._locks: dict[str, anyio.Lock] = {}  # Held while the response with this name is being fetched.
 
-    async def get_or_fetch(self, name: str, fetch: Callable[[], Awaitable[T]], ttl_s: float = CACHE_TTL_S) -> T:
+    async def get_or_fetch[T](self, name: str, fetch: Callable[[], Awaitable[T]], ttl_s: float = CACHE_TTL_S) -> T:
         """Return the cached value for ``name``, or fetch it. Concurrent callers share a single fetch."""
         async with self._locks.setdefault(name, anyio.Lock()):
             entry = self._entries.get(name)

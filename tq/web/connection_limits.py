@@ -7,8 +7,6 @@ A connection that has received a response may belong to a load balancer, which r
 must be the side that closes it. Otherwise a request occasionally races with the close, and its client gets a 502 error.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from uvicorn.protocols.http.h11_impl import STATUS_PHRASES, H11Protocol

@@ -11,8 +11,6 @@ Over plain HTTP, browsers report only the page's ``Origin``, which is compared w
 therefore also counts as same-origin if the operator has listed its host name.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Collection, Mapping

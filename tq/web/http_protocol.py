@@ -1,7 +1,5 @@
 """Chooses the HTTP protocol class for Uvicorn. The one in ``connection_limits.py`` extends Uvicorn's internals."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from functools import partial
@@ -9,8 +7,10 @@ from typing import Any, Final
 
 import uvicorn
 from starlette.responses import Response
+lazy from uvicorn.server import ServerState
 
 from tq.runtime.capability import Capability
+lazy from tq.web.connection_limits import LimitedHttpProtocol
 
 KEEP_ALIVE_S: Final = 620
 """How long an idle connection stays open. Most load balancers keep one for a minute, and Google's for ten."""
@@ -20,17 +20,12 @@ def create_protocol_factory() -> Any:
     """Return the ``http`` option for one Uvicorn server."""
     if not CONNECTION_LIMITS.is_available():
         return "h11"
-    from tq.web.connection_limits import LimitedHttpProtocol
 
     return partial(LimitedHttpProtocol, {}, {})  # The sets of new and of idle connections, which all connections share.
 
 
 async def _probe_connection_limits() -> bool:
     """Serve one request, and return whether its connection goes from new to idle, and can then be closed."""
-    from uvicorn.server import ServerState
-
-    from tq.web.connection_limits import LimitedHttpProtocol
-
     new: dict[LimitedHttpProtocol, None] = {}
     idle: dict[LimitedHttpProtocol, None] = {}
     config = uvicorn.Config(Response(), log_config=None, access_log=False, ws="none", http="h11")

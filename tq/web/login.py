@@ -4,8 +4,6 @@ A user enters an API key once, and the browser stores a login token (``tq/auth/l
 apply to all ports of a host, which may serve several clusters, so each cookie's name contains the cluster ID.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Fetches the cluster-wide data from which the overview page and the problem list are built."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ This replaces Uvicorn's implementation for three reasons: gRPC needs the same lo
 an IPv6 socket, and the result is sent to the brokers, so it must be a valid address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import Final

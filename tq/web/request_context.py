@@ -1,7 +1,5 @@
 """The context that every API operation receives as its first argument."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 

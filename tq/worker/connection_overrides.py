@@ -4,8 +4,6 @@ A child process imports the app again. It receives the options in its environmen
 and other users can read a process's arguments.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping

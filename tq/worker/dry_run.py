@@ -5,8 +5,6 @@ No step starts and no record is written. The app's client is replaced with one t
 steps does run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import reprlib

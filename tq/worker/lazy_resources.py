@@ -7,14 +7,16 @@ task calls it again.
 A child process runs one task at a time and is replaced after an interrupt, so it calls the factory on its main thread.
 """
 
-from __future__ import annotations
-
 import contextvars
 import threading
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from typing import Any, Final
+lazy import asyncio
+
+lazy import anyio.to_thread
+lazy import trio
 
 from tq.errors import ResourceFailed
 from tq.runtime.asyncio_loop import preserve_current_loop
@@ -68,7 +70,6 @@ class LazyResource:
         return creation.result()
 
     async def aget(self) -> Any:
-        import anyio.to_thread
 
         creation = self._start()
         while not creation.done.is_set():
@@ -97,8 +98,6 @@ class AsyncLazyResource:
     """A resource with an ``async def`` factory. One coroutine opens and closes it, as nurseries require."""
 
     def __init__(self, create: Callable[[AsyncExitStack], Awaitable[Any]], stack: AsyncExitStack) -> None:
-        import anyio
-
         self._create = create
         self._creation: _Creation | None = None
         self._closing = anyio.Event()
@@ -108,8 +107,6 @@ class AsyncLazyResource:
         stack.push_async_callback(self._close)
 
     async def aget(self) -> Any:
-        import anyio
-
         if self._creation is None or self._creation.has_failed:
             self._creation, self._holder_scope = _Creation(anyio.Event()), anyio.CancelScope()
             self._holder = _spawn(partial(self._hold, self._creation, self._holder_scope))
@@ -142,10 +139,7 @@ class AsyncLazyResource:
 def _spawn(function: Callable[[], Any]) -> object:
     """Start a coroutine on the current event loop, outside the calling task's cancel scopes and context."""
     if current_loop_library() == "trio":
-        import trio
-
         return trio.lowlevel.spawn_system_task(function)
-    import asyncio
 
     return asyncio.create_task(function(), context=contextvars.Context())
 

@@ -1,7 +1,5 @@
 """The worker's interface to an outbox relay. The relay belongs to ``tq.contrib.outbox``, which is a higher layer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 

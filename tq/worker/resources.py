@@ -22,8 +22,6 @@ They exist before the worker opens a session, so a failing factory stops the wor
 ``lazy=True`` are the exception (``lazy_resources.py``).
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import (

@@ -1,7 +1,5 @@
 """A beat schedule with invalid and unusual entries among valid ones."""
 
-from __future__ import annotations
-
 import os
 import sys
 from types import ModuleType

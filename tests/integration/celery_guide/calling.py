@@ -1,7 +1,5 @@
 """The page "Calling Tasks"."""
 
-from __future__ import annotations
-
 import os
 import time
 

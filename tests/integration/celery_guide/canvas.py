@@ -1,7 +1,5 @@
 """The page "Canvas: Designing Work-flows"."""
 
-from __future__ import annotations
-
 import os
 
 from celery import Celery

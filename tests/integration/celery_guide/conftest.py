@@ -6,8 +6,6 @@ On tq, each process has a restricted API key with the role and the patterns that
 test module whose own process needs more than ``app`` sets ``ROLE``.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re

@@ -1,7 +1,5 @@
 """The page "Extensions and Bootsteps"."""
 
-from __future__ import annotations
-
 import os
 
 from celery import Celery, bootsteps

@@ -1,7 +1,5 @@
 """The pages "Optimizing" and "Debugging"."""
 
-from __future__ import annotations
-
 import os
 import time
 

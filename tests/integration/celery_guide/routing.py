@@ -1,7 +1,5 @@
 """The page "Routing Tasks"."""
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -1,7 +1,5 @@
 """The page "Periodic Tasks"."""
 
-from __future__ import annotations
-
 import os
 
 from celery import Celery

@@ -1,7 +1,5 @@
 """The page "Security": only signed messages."""
 
-from __future__ import annotations
-
 import os
 
 from celery import Celery

@@ -1,7 +1,5 @@
 """The page "Tasks"."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

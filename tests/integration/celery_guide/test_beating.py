@@ -1,7 +1,5 @@
 """An invalid beat entry does not prevent the other entries from running."""
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 

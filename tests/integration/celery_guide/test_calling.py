@@ -1,7 +1,5 @@
 """Calling Tasks."""
 
-from __future__ import annotations
-
 import datetime
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Canvas: Designing Work-flows."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """Daemonization."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.integration.celery_guide.conftest import GuideApp

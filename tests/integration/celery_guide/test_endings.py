@@ -3,8 +3,6 @@
 ``expect_on_tq`` has the only permitted differences, which the Celery reference lists too.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 import uuid

@@ -1,7 +1,5 @@
 """Extensions and Bootsteps."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.celery_guide.conftest import GuideApp

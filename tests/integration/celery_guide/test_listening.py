@@ -1,7 +1,5 @@
 """Signals."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

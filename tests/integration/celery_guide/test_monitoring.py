@@ -1,7 +1,5 @@
 """Monitoring and Management Guide."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Optimizing, and Debugging."""
 
-from __future__ import annotations
-
 import re
 import socket
 from pathlib import Path

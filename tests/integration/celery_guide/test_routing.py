@@ -1,7 +1,5 @@
 """Routing Tasks."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.celery_guide.conftest import GuideApp

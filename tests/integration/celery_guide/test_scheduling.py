@@ -1,7 +1,5 @@
 """Periodic Tasks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Workers Guide."""
 
-from __future__ import annotations
-
 import os
 import signal
 import uuid

@@ -1,7 +1,5 @@
 """The page "Workers Guide"."""
 
-from __future__ import annotations
-
 import os
 import time
 

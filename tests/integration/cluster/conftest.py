@@ -3,8 +3,6 @@
 A sandbox ends its processes after the test or module, and prints their logs if a test failed.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A ``tq web`` process, and a minimal HTTP client that gives the test control over the headers."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from typing import Any

@@ -12,8 +12,6 @@ Ctrl-C: dev -->`` stops them. The documented ports are replaced with free ports.
 unexpected warning (``example_warnings.py``).
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Helpers for tests with real brokers and workers: settings with short timeouts, polling, and a raw client."""
 
-from __future__ import annotations
-
 import io
 import os
 import socket

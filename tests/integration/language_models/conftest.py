@@ -1,7 +1,5 @@
 """A local HTTP server for the SDKs."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from wsgiref.simple_server import WSGIRequestHandler, make_server

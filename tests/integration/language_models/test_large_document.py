@@ -1,7 +1,5 @@
 """The example of the guide to limits, with a large document on a real cluster."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

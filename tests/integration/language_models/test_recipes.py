@@ -1,7 +1,5 @@
 """The documented handling of 429 responses and usage, for Anthropic's SDK and for Pydantic AI."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 ``test_census.py`` runs this file in its own process, because it configures Django.
 """
 
-from __future__ import annotations
-
 import asyncio
 import configparser
 import http.server

@@ -1,7 +1,5 @@
 """Runs ``census.py``, whose libraries only ``make test-release`` installs."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A task never gets another request's tenant, with the real django-tenants, PostgreSQL and uvicorn."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Code that type checkers must accept, with the types that they must infer. ``test_typing.py`` checks it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, Callable, Coroutine, Iterable
 from typing import Any, assert_type
 

@@ -1,7 +1,5 @@
 """Uses of batch tasks that type checkers must accept. See ``right.py``."""
 
-from __future__ import annotations
-
 from typing import assert_type
 
 from tq import App, TaskHandle, resource

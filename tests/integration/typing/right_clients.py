@@ -1,7 +1,5 @@
 """Correct uses of the clients' generated methods. ``test_typing.py`` checks this file, which is never run."""
 
-from __future__ import annotations
-
 from typing import Any, assert_type
 
 from tq import AsyncClient, Client, ClientMiddleware, Priority, Submitted, TaskSpec

@@ -1,7 +1,5 @@
 """Correct uses of ``Context``, which type checkers must accept. This file is never run."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, assert_type
 

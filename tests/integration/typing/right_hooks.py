@@ -1,7 +1,5 @@
 """Correct uses of completion hooks, for type checkers. This file is never run."""
 
-from __future__ import annotations
-
 from typing import assert_type
 
 from tq import App, Finished

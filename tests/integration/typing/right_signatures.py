@@ -1,7 +1,5 @@
 """Decorated functions that keep their signatures, for type checkers. This file is never run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, assert_type

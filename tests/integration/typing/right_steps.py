@@ -1,7 +1,5 @@
 """Correct uses of steps, for type checkers. This file is never run."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from typing import assert_type

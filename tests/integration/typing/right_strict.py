@@ -1,8 +1,6 @@
 # pyright: strict
 """Durable code that must also pass pyright's strict mode."""
 
-from __future__ import annotations
-
 from typing import Literal, TypeAliasType
 
 from tq import App, Promise, Signal, step

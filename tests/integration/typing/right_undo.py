@@ -1,7 +1,5 @@
 """Correct uses of steps with compensations, for type checkers. This file is never run."""
 
-from __future__ import annotations
-
 from typing import assert_type
 
 from tq import App, Fatal, Retry, WaitTimeout, current, group, sleep, step

@@ -1,7 +1,5 @@
 """mypy and pyright must accept ``right*.py`` and reject each marked line of ``wrong*.py``."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -3,8 +3,6 @@
 Exactly the lines that end in ``# error: MYPY_CODE, PYRIGHT_CODE`` must be reported.
 """
 
-from __future__ import annotations
-
 from tq import App, Retry, Task, TaskHandle, group
 
 app = App()

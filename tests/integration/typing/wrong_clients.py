@@ -1,7 +1,5 @@
 """Uses of the clients that type checkers must reject. See ``wrong.py``."""
 
-from __future__ import annotations
-
 from tq import AsyncClient, Client, TaskSpec
 
 

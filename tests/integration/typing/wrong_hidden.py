@@ -1,7 +1,5 @@
 """Internal and deprecated members, which type checkers must not see. This file is never run."""
 
-from __future__ import annotations
-
 import tq
 
 

@@ -1,7 +1,5 @@
 """Wrong uses of completion hooks, which type checkers must reject. This file is never run."""
 
-from __future__ import annotations
-
 from tq import App, Finished
 
 app = App()

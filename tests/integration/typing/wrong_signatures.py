@@ -1,7 +1,5 @@
 """Calls of methods, and of tasks that mention ``Any``, that type checkers must reject. See ``wrong.py``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq import App, step

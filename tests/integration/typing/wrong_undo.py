@@ -1,7 +1,5 @@
 """Uses of compensations that type checkers must reject. See ``wrong.py``."""
 
-from __future__ import annotations
-
 from tq import App, step
 
 app = App()

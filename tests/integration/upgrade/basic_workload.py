@@ -4,8 +4,6 @@ It also runs against old releases, so it imports only ``tq``. It checks the resp
 outcome.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -6,8 +6,6 @@ Each step appends a line to a ledger in the worker's directory, so a repeated st
 Run as a program, the module submits tasks until the file ``STOP_LOAD`` exists, and then checks their results.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 from importlib import import_module

@@ -6,8 +6,6 @@ have them. The submission of the task ``ID`` reaches only the leader's log. The 
 shortest log to the longest, and the IDs of the other tasks.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

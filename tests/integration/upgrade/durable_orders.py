@@ -3,8 +3,6 @@
 Each effect appends a line to a ledger in the worker's directory, so a repeated step is visible.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tq import App, current, sleep, step

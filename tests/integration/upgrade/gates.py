@@ -1,7 +1,5 @@
 """Finds the comparisons with the constants of ``replay_only.py`` (*gates*), and overrides them one at a time."""
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections.abc import Callable, Iterator, Sequence

@@ -6,8 +6,6 @@ them. Never change or regenerate a recorded log.
 Each file in ``logs/`` is a compressed CBOR array of ``[commit, settings, entries, digests]``.
 """
 
-from __future__ import annotations
-
 import lzma
 import subprocess
 import sys

@@ -4,8 +4,6 @@ The entries after the last checkpoint (the *tail*) contain the steps, signals, c
 ``killed_shop.py``. The next broker must apply them under that release's rules. Never regenerate an archive.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

@@ -3,8 +3,6 @@
 Each effect appends a line to a ledger in the working directory, so a repeated step is visible.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Generates logs of random commands in any format, labelled as the brokers of that format labelled them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import Final

@@ -10,8 +10,6 @@ tests must not patch limits or write to the store, because only their log entrie
     python -m tests.integration.upgrade.record_logs rules PYTEST_ARGUMENTS...
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Extracts released versions of tq from the Git history, so that tests can run them alongside the current code."""
 
-from __future__ import annotations
-
 import compileall
 import configparser
 import subprocess

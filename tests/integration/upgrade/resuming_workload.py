@@ -5,8 +5,6 @@ and waits for a line on standard input, which means that the broker has been upg
 old broker has them.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -1,7 +1,5 @@
 """A cluster that runs a release, and that ``tq cluster roll`` upgrades to the current code."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable
 from pathlib import Path

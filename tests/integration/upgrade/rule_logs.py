@@ -4,8 +4,6 @@ A test of a current rule becomes a test of the old rule when its entries get the
 *witness* for a gate if the state changes when that gate is removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from typing import Any, Final, TypeVar

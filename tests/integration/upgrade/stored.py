@@ -5,8 +5,6 @@ regenerate them. They are small and contain a task in each state, so they test a
 unavailable. The workload uses the current client, so the release must be one that this client accepts.
 """
 
-from __future__ import annotations
-
 import lzma
 import subprocess
 import sys

@@ -8,8 +8,6 @@ facts that a program can rely on, such as names, positions, types and defaults. 
 provide.
 """
 
-from __future__ import annotations
-
 import enum
 import inspect
 import json

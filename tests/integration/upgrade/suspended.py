@@ -3,8 +3,6 @@
 The test's own client is current, so the broker must be 0.15.0 or newer.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Otherwise, the replicas would diverge during a rolling upgrade.
 """
 
-from __future__ import annotations
-
 import os
 
 import attrs

@@ -1,7 +1,5 @@
 """An embedded queue's directory passes between a release and the current code, without losing or repeating work."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The current code replays the logs of every format exactly as the release of that format did."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The current code opens the data directory of a release's killed broker, and keeps every acknowledged outcome."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from pathlib import Path

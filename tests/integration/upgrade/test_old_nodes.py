@@ -1,7 +1,5 @@
 """A current node refuses to run among the nodes of a release before 0.14.0, and does them no harm."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

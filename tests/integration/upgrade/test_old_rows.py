@@ -1,7 +1,5 @@
 """Current features work on the tasks that a release without those features has stored."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The outbox tables and rows of 0.3.0 are delivered without a migration, and the previous release shares them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

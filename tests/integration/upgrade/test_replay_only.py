@@ -1,7 +1,5 @@
 """Every rule of an old format is confined to the state machine, and a golden log fails if it changes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.upgrade import gates, golden_logs

@@ -1,7 +1,5 @@
 """Tombstones across the upgrade from 0.4.0: both stored forms and backups."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

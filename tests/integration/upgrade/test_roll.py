@@ -1,7 +1,5 @@
 """Upgrades the previous release to the current code with ``tq cluster roll`` while tasks are submitted and run."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

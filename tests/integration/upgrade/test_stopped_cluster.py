@@ -1,7 +1,5 @@
 """A cluster of an older release is killed, and all its nodes are upgraded together."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A large store without row checksums keeps working after an upgrade, and a compaction or rebuild adds them."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.cluster.processes import Broker, Sandbox, eventually, start_all, tq

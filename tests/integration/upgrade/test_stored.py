@@ -1,7 +1,5 @@
 """The current code reads each release's data directory and gets the same state."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The current code restores each release's backup. Never regenerate the backup files."""
 
-from __future__ import annotations
-
 import lzma
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Every Python signature, command option, setting, HTTP route and field, gRPC desc
 be unchanged or extended, and everything new must be optional. The changelog announces the exceptions.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs each release and the current code as real processes, and checks stored data and protocol compatibility."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

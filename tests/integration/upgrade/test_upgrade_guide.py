@@ -1,7 +1,5 @@
 """Follows ``docs/releases/upgrading.md`` under load, while durable tasks are suspended and paused."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections import Counter

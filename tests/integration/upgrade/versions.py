@@ -1,7 +1,5 @@
 """Helpers that run brokers and programs with a chosen version of tq."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

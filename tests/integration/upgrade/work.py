@@ -1,7 +1,5 @@
 """Tasks that workers and clients of every version can use."""
 
-from __future__ import annotations
-
 from tq import App, Retry, current
 
 app = App()

@@ -1,7 +1,5 @@
 """Workflow tasks that workers and clients of every version since 0.2.0 can use."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tq import App, Retry, Workflow, current, group

@@ -5,8 +5,6 @@ limits, API keys, notes and audit records. ``verify`` checks that they are uncha
 workflows.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from uuid import uuid4

@@ -3,8 +3,6 @@
 All processes append to ``calls.txt`` without buffering, so a call is in the file before anything that it causes.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Runs a ``tq`` command, or without arguments an embedded queue, and finds out what tq replaces in the process."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import json

@@ -5,8 +5,6 @@ ranges are printed periodically and at the end, including after Ctrl-C or SIGTER
 amount of time and starts at the same seed, so a run that starts where another one ended repeats nothing.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

@@ -1,7 +1,5 @@
 """A scenario for one broker, with a random workload and random faults."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A random scenario for three complete brokers."""
 
-from __future__ import annotations
-
 from tq.sim.scenario import Scenario
 from tq.sim.scenario import play as play_scenario
 

@@ -7,8 +7,6 @@ also verify that committed entries are synced on a quorum, that each proposal ha
 that reads are linearizable.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from hashlib import sha256

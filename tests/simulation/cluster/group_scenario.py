@@ -1,17 +1,12 @@
 """Seeded random faults and clients for a simulated Raft group."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from tests.simulation.cluster.group import Member, SimGroup
 from tq import limits
 from tq.errors import Backpressure, InvalidRequest, NotLeader
 from tq.raft.log.voter_lists import MemberState
 from tq.sim.random import SeededRandom
-
-T = TypeVar("T")
 
 SIZES = (3, 3, 3, 5, 5, 7)
 SYNC_MS = (None, None, (1, 5), (5, 40), (30, 150))
@@ -94,7 +89,7 @@ class GroupScenario:
                     action()
                     break
 
-    def _one_of(self, choices: Sequence[T]) -> T:
+    def _one_of[T](self, choices: Sequence[T]) -> T:
         return choices[self.random.below(len(choices))]
 
     def _random_member(self) -> Member:

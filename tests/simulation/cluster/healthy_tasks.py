@@ -5,8 +5,6 @@ restarts the workers after a random delay, while deploys, kills and broker outag
 exceptions that the guarantees page lists.
 """
 
-from __future__ import annotations
-
 import random
 from datetime import timedelta
 

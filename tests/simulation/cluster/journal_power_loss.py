@@ -1,7 +1,5 @@
 """A scenario in which a single-node Raft group loses power at every write and sync."""
 
-from __future__ import annotations
-
 import copy
 import os
 

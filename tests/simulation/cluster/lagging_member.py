@@ -1,7 +1,5 @@
 """A simulated cluster in which one member needs a snapshot."""
 
-from __future__ import annotations
-
 from tests.simulation.cluster.three_brokers import Brokers
 from tq.raft.snapshots import DIRECTORY, find_pending_id
 from tq.statemachine.views import queries

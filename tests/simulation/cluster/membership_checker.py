@@ -1,7 +1,5 @@
 """Checks that each node uses the last membership list in its log, and that every membership change is safe."""
 
-from __future__ import annotations
-
 from tq.raft.log.journal import Journal
 from tq.raft.log.voter_lists import MembershipList, MemberState
 from tq.sim.checkers.raft_committed import CommitChecker

@@ -1,7 +1,5 @@
 """A random scenario in which the members of a Raft group change."""
 
-from __future__ import annotations
-
 from tests.simulation.cluster.group_scenario import GroupScenario
 
 SCENARIO_MS = 3_000

@@ -4,8 +4,6 @@ Each message has its own random delay, so messages can overtake each other. A cu
 transit. A message sent to a process that has died can reach its successor, which is harsher than TCP.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from heapq import heappop, heappush
 

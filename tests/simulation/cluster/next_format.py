@@ -1,7 +1,5 @@
 """A log format that no release has yet, with which tests exercise the format gate and the downgrade window."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.statemachine import commands, decode, format_version

@@ -1,7 +1,5 @@
 """A scenario in which a complete node loses power at every write, sync and checkpoint."""
 
-from __future__ import annotations
-
 import copy
 import os
 

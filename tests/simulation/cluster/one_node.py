@@ -6,8 +6,6 @@ client and worker have received. ``BrokerProcess`` is one process. A response co
 that each copy can lose power differently. ``tests/system/powerloss`` runs the same workload on a real disk.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

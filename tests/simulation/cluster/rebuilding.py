@@ -1,7 +1,5 @@
 """Disk loss and rebuilding of simulated nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

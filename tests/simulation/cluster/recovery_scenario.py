@@ -3,8 +3,6 @@
 A transfer, an installation and a backlog each last for several election timeouts, as they do with a large store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.simulation.cluster.group import Member

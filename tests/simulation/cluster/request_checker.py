@@ -1,7 +1,5 @@
 """Checks that a proposal commits at its assigned index or not at all, and that reads see all earlier commits."""
 
-from __future__ import annotations
-
 from tq.raft.commit_queue import Entry
 from tq.raft.read_index import ReadResult
 from tq.sim.checkers.violation import InvariantViolation

@@ -1,7 +1,5 @@
 """Backup and restore of a simulated cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.simulation.cluster.scripting import (

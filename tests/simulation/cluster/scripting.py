@@ -1,7 +1,5 @@
 """A client, fixtures and assertions for scripted tests of a simulated cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Nodes restart at a new address that only their own configuration contains."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster.membership_changes import add

@@ -1,7 +1,5 @@
 """Adding and removing nodes in a working cluster of complete brokers with real handshakes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -9,8 +9,6 @@ A failure prints its seed. ``make sim KIND=broker`` reruns seeds or runs new one
 are rarely triggered.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 from typing import Any

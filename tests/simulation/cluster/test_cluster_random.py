@@ -4,8 +4,6 @@ A failure prints its seed. ``make sim KIND=cluster SEED=n RUNS=1`` reproduces it
 MINUTES=m runs for m minutes. ``tq verify`` does the same without a source checkout.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 

@@ -4,8 +4,6 @@ The three brokers are real. Only disks, clocks, sockets and time are simulated (
 cluster checkers are active.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

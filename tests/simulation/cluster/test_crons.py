@@ -1,7 +1,5 @@
 """A schedule runs once for each scheduled time, across ten leader changes and clocks that are set back."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal

@@ -3,8 +3,6 @@
 ``cluster`` checks at the end that all replicas have equal digests, and that replaying the log gives the same state.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections import Counter

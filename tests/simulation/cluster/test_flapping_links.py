@@ -1,7 +1,5 @@
 """A relayed request gets a response when a connection between the follower and the leader breaks repeatedly."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster.scripting import ScriptClient, leader_and_followers, started

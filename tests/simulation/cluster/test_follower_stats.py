@@ -1,7 +1,5 @@
 """Every node reports the cluster-wide numbers of workers and leases."""
 
-from __future__ import annotations
-
 from tests.simulation.cluster.scripting import ScriptClient, leader_and_followers
 from tq.protocol import messages as m
 from tq.sim.cluster import SimCluster

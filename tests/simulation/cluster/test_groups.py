@@ -1,7 +1,5 @@
 """Task groups count every finished member exactly once, even if the leader fails."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster.scripting import (

@@ -1,7 +1,5 @@
 """Healthy tasks survive crashes and outages. ``make sim KIND=healthy`` runs more seeds."""
 
-from __future__ import annotations
-
 import trio
 
 from tests.simulation.cluster.healthy_tasks import play

@@ -1,7 +1,5 @@
 """A cluster with tasks skips the downgrade window only if it has never involved an older version."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster.next_format import NEXT, add_next_format

@@ -1,7 +1,5 @@
 """API keys in a cluster: any node authenticates, the leader authorizes, and no session outlives its key."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import attrs

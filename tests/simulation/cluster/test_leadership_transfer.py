@@ -1,7 +1,5 @@
 """Leadership transfer between three simulated brokers: when it happens, to which node, and how long it takes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A member rejoins under its name with an empty disk, while its lost disk may also reappear."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster.group import Member, SimGroup

@@ -3,8 +3,6 @@
 ``SimCluster`` raises ``InvariantViolation`` as soon as a broker starts with a second cluster ID.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import attrs

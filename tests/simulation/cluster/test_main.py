@@ -1,7 +1,5 @@
 """The ``make sim`` runner runs each seed once, shares time between kinds, and continues after failures."""
 
-from __future__ import annotations
-
 import time
 
 from tests.simulation.cluster.__main__ import Kind, Runner, kinds

@@ -1,7 +1,5 @@
 """The leader bases `tq cluster add` and `tq cluster remove` on the current state of the nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

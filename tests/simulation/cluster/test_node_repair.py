@@ -1,7 +1,5 @@
 """A member with a finding is replaced only if the other voters can continue without it."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """The first entry of a cluster whose state is older than ``OLDEST_LIVE``, as that of a new cluster is."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal

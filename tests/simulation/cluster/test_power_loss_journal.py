@@ -8,8 +8,6 @@ By default, every third step is tested. TQ_LONG=1 tests every step and more runs
 seeds.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster.journal_power_loss import (

@@ -12,8 +12,6 @@ all work has finished:
 By default, every third step is tested. TQ_LONG=1 tests every step and more runs. ``make sim KIND=node`` runs new seeds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -4,8 +4,6 @@ Afterwards, all members must have the same state, with every accepted task and n
 tests many more power loss outcomes.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 

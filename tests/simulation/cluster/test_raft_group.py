@@ -1,7 +1,5 @@
 """Scripted tests for a Raft group. The production Raft code runs on simulated hosts, disks and networks."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """A Raft group grows, shrinks and has its machines replaced, under load and with faults."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster.group import SimGroup, StateSource

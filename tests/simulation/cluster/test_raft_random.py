@@ -1,7 +1,5 @@
 """Raft groups under seeded random faults. ``make sim KIND=group`` runs new seeds."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

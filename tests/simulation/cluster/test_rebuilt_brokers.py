@@ -3,8 +3,6 @@
 The brokers use real handshakes. test_lost_disks.py tests the Raft layer in isolation.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster.membership_changes import READY_MS, add, change, voters

@@ -1,7 +1,5 @@
 """Members that recover from a snapshot while the leader changes. ``make sim KIND=recovery`` runs new seeds."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

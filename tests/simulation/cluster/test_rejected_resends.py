@@ -1,7 +1,5 @@
 """A real client resends a submission that was applied, and the simulated cluster rejects that copy."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq import App, BatchRefused, DiskFull, group

@@ -1,7 +1,5 @@
 """A node that was removed from its cluster serves nothing, and sends its clients to a member."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster.membership_changes import add, change, newcomers

@@ -1,7 +1,5 @@
 """Nodes compare the outcomes of their log entries, and only a node that a majority contradicts stops."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A new cluster starts from a backup: one node is restored, and the others start empty."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

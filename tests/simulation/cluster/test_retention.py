@@ -1,7 +1,5 @@
 """The simulator's retention phase purges tasks, and notices a tombstone that is missing."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.sim.checkers.violation import InvariantViolation

@@ -1,7 +1,5 @@
 """Complete brokers keep a snapshot's transfer and the log after it across leader changes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster.lagging_member import check, installed, with_one_behind

@@ -1,7 +1,5 @@
 """``tq verify`` on real scenarios, with a correct broker and with a mutated one."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

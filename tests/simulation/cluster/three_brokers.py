@@ -4,8 +4,6 @@ Messages arrive immediately and in order, and the test controls time and power l
 disk, store and clock outlive its processes. Journals are compacted early, and snapshot chunks are small.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks combinations of durable operations and circumstances. Exits with 1 if one differs from the plain run."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import logging

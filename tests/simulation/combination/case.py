@@ -1,7 +1,5 @@
 """A choice of rows from the tables, and the runs that check it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack

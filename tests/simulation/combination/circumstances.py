@@ -1,7 +1,5 @@
 """The table of circumstances. Each row changes some fields of the ``Setup``. Rows compose unless they disagree."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tests.simulation.combination import codecs, concurrency, interventions

@@ -1,7 +1,5 @@
 """Custom codecs. Each rejects the data of the others, so that using the wrong codec is an error."""
 
-from __future__ import annotations
-
 import os
 
 from tests.simulation.combination.triggers import Triggers

@@ -1,7 +1,5 @@
 """The forms in which threads, trio and asyncio run branches, and in which they time out or cancel an operation."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Runs a program to its end, and plays everyone outside it: the caller, the approver, the relay and the operator."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """What an operator, or the passage of time, does to a running program. Each function receives the ``Driver``."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 
 from tests.simulation.combination.program import MAIN

@@ -1,7 +1,5 @@
 """The record of a run, which the oracle reads."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

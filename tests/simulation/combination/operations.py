@@ -1,7 +1,5 @@
 """The table of operations. Each is a coroutine that uses one feature and observes everything that it returns."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from uuid import NAMESPACE_OID, uuid5
 

@@ -1,7 +1,5 @@
 """Compares the journal of a run with that of each operation's plain run, and describes every difference."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass

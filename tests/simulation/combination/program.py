@@ -1,7 +1,5 @@
 """Builds the durable task that runs a case's operations."""
 
-from __future__ import annotations
-
 import logging
 from functools import lru_cache, partial
 from pathlib import Path

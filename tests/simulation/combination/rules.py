@@ -1,7 +1,5 @@
 """The table of documented differences from the plain run. Each row cites the heading that documents it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase

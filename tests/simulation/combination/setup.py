@@ -1,7 +1,5 @@
 """The settings that a circumstance can change."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal

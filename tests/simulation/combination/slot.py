@@ -1,19 +1,14 @@
 """The interface through which an operation runs, the same in a ``def`` task and in a coroutine."""
 
-from __future__ import annotations
-
 import inspect
 import sqlite3
 from contextlib import closing
 from decimal import Decimal
-from typing import TYPE_CHECKING
 
 from tests.simulation.combination.library import LONG_WAIT_S
 from tests.support.outbox import begin_outbox
 from tq import current, sleep
-
-if TYPE_CHECKING:
-    from tests.simulation.combination.program import Program
+lazy from tests.simulation.combination.program import Program
 
 RELAY_WAIT_S = 60  # The driver runs the relay several times in this period.
 

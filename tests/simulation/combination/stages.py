@@ -1,7 +1,5 @@
 """The brokers and workers on which a program runs: a test broker, or real processes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime

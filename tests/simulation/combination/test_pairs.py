@@ -7,8 +7,6 @@ This test crashes at every write, but injects each other fault at only one point
 broker, and everything else in virtual time.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.combination.case import Case

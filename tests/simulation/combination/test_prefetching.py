@@ -1,7 +1,5 @@
 """Every kind of named limit, with every event that can reach its prefetched tasks."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """The table of rules refers only to rows and headings that exist."""
 
-from __future__ import annotations
-
 import fnmatch
 import re
 

@@ -1,7 +1,5 @@
 """Triples that have found a fault. Only the long run covers the others."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.combination.case import Case

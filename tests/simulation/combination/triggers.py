@@ -1,7 +1,5 @@
 """Injects a fault at each point of a run in turn."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Versions of one small app, and the changes between them that a deploy can make."""
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter
 from dataclasses import dataclass, field, replace

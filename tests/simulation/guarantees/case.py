@@ -1,7 +1,5 @@
 """A task with one combination of ordinary options, and the record of its handler's runs."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from math import inf

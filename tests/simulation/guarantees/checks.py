@@ -4,8 +4,6 @@ Each check is a generator that submits its tasks and then yields twice. It resum
 all tasks have had time to finish.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
 from math import inf

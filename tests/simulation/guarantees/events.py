@@ -1,7 +1,5 @@
 """The ordinary events that occur while each case's first call is running."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import attrs

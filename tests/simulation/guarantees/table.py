@@ -4,8 +4,6 @@ A *row* is one guarantee and one event. A case of a row passes if the guarantee 
 the guides state the exception.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """A sample of the table of guarantees. ``make sim KIND=guarantees`` runs the rest."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.guarantees.case import OPTIONS

@@ -6,8 +6,6 @@ follows from its path and the seed, so that replays repeat it. Some sagas hold a
 The provider creates a resource some time after the request, whether or not the caller is still waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """The guarantee of ``wait_for_cleanup``, checked against the provider's ledger and the tasks' end times."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import groupby
 

@@ -1,7 +1,5 @@
 """Runs the sagas of ``hosting.py`` on three simulated brokers, with cancellations, bugs and faults."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

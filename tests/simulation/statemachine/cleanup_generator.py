@@ -1,7 +1,5 @@
 """Generates random commands among which most step histories have ``wait_for_cleanup``, and most tasks fail."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.simulation.statemachine.generator import QUEUES, CommandGenerator

@@ -5,8 +5,6 @@ of each task, and ``indexes.check`` inspects the tables. Differences are tolerat
 them: a jittered backoff within its bounds, and which of several holders of a unique key is reported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import astuple
 from typing import Any

@@ -4,8 +4,6 @@ Each task has exactly the rows that its state requires, every row belongs to a t
 The timer and ordering rows are also compared with the reference model.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any

@@ -3,8 +3,6 @@
 ``remains`` computes the results that must be the same with and without the option.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,8 +1,6 @@
 """The reference model for batch tasks: which items may start together, what they are charged, and halving."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tests.simulation.statemachine.model_key_limits import keys_of
 from tests.simulation.statemachine.model_named_limits import lane_of, needs_of, waits_for_step
@@ -10,9 +8,7 @@ from tq.errors import InvalidRequest, SessionLost
 from tq.model.enums import State
 from tq.model.named_limits import TASK_CHARGE
 from tq.statemachine import commands as c
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Session, Task
+lazy from tests.simulation.statemachine.model import Model, Session, Task
 
 
 class Batches:

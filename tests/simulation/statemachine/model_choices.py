@@ -8,16 +8,12 @@ also adopted.
 The same applies once a claim's own grants have uncovered an overdue task, because that claim need not notice it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tests.simulation.statemachine.model_named_limits import Uses, needs_of, open_requests
 from tq.model.positions import GRANT_BATCH, GRANT_SPEC
 from tq.model.task_spec import parse
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Session, Task
+lazy from tests.simulation.statemachine.model import Model, Session, Task
 
 
 class Choices:

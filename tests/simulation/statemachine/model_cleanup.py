@@ -1,18 +1,13 @@
 """The reference model for tasks that finish only after their children and compensations."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING
 
 from tests.simulation.statemachine import model_records
 from tests.simulation.statemachine.model_deadlocks import find_waiters, would_deadlock
 from tq.model.enums import FINAL_STATES, State
 from tq.model.task_spec import ON_DONE
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 ID_TIME_BYTES = 6
 

@@ -1,18 +1,14 @@
 """The reference model for continue-as-new."""
 
-from __future__ import annotations
-
 import copy
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tq import limits
 from tq.model.enums import Outcome
 from tq.model.task_spec import Retry, encode, parse
 from tq.statemachine.durable.history_reserve import UNSTORED_HISTORY_ERROR
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 
 def continue_as_new(model: Model, task: Task, body: list[Any]) -> None:

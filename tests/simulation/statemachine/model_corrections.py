@@ -1,16 +1,12 @@
 """The reference model for new arguments of a task that is waiting for a retry."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tests.simulation.statemachine.model_key_limits import order_key_of
 from tq.errors import Conflict
 from tq.model.enums import CRON_HEADER, RUN_AGAIN_HEADER, STEP_HEADER, State, SubmitOutcome
 from tq.model.task_spec import Spec, encode_with, options_of, parse
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 
 def validate(model: Model, task: Task, spec: Spec) -> Any:

@@ -1,10 +1,8 @@
 """The reference model for schedules and the sessions that declare them."""
 
-from __future__ import annotations
-
 import json
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tests.simulation.statemachine.model_pools import Pools
 from tq import limits
@@ -14,9 +12,7 @@ from tq.model.task_spec import ON_DONE, encode, parse
 from tq.statemachine import commands as c
 from tq.statemachine.schedules import crons
 from tq.store.txn import ReadTxn
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 DEFAULTS = {
     "zone": "UTC",

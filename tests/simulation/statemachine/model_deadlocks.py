@@ -1,13 +1,7 @@
 """The reference model for waits that could never end."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from tq.model.enums import FINAL_STATES, State
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 
 def would_deadlock(model: Model, task: Task, ids: list[bytes]) -> bool:

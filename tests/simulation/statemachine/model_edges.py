@@ -1,17 +1,13 @@
 """The reference model for dependencies: which tasks wait, are skipped, or are revived by a retry."""
 
-from __future__ import annotations
-
 import copy
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tests.simulation.statemachine.model_unwinding import has_begun
 from tq.errors import InvalidRequest, InvalidState, TqError
 from tq.model.enums import FINAL_STATES, State, SubmitOutcome
 from tq.model.task_spec import ON_SUCCESS, Spec
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 ACCEPTED = (SubmitOutcome.CREATED, SubmitOutcome.DUPLICATE)
 

@@ -1,16 +1,11 @@
 """The reference model for fairness keys: tasks are served in rounds, with one task per key in each round."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from tests.simulation.statemachine.model_key_limits import Key, keys_of
 from tq.model.enums import State
 from tq.model.task_spec import Spec
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 FIRST_ORDINAL = 1 << 20
 

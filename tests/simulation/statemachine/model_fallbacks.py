@@ -1,13 +1,9 @@
 """The reference model for handovers to fallback workers. It assumes that no deploy withdraws a task type."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tq.model.enums import FALLBACK_MARK, Outcome
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Session, Task
+lazy from tests.simulation.statemachine.model import Model, Session, Task
 
 ROUTES, HANDOVERS_MAX = 3, 8
 ARGUMENT_ERROR = "tq.app.definition.BadArguments"

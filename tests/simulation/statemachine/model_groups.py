@@ -1,10 +1,8 @@
 """The reference model for groups. Every query scans all members."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import attrs
 
@@ -13,10 +11,8 @@ from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound, TqError
 from tq.model.enums import FINAL_STATES, State, SubmitOutcome
 from tq.model.task_spec import ON_DONE, ON_SUCCESS
 from tq.statemachine import commands as c
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
-    from tq.model.task_spec import Spec
+lazy from tests.simulation.statemachine.model import Model, Task
+lazy from tq.model.task_spec import Spec
 
 NO_FAILURE = ("unneeded", "replaced")
 

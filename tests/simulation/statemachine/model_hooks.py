@@ -1,18 +1,14 @@
 """The reference model for completion hooks: which hook applies, and which finished tasks still need theirs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 from tq.errors import InvalidRequest, SessionLost
 from tq.model.enums import FINAL_STATES, Feature
 from tq.model.task_spec import Spec, encode, parse
 from tq.statemachine import commands as c
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 FINAL_NAMES = {state.name.lower() for state in FINAL_STATES}
 Route = tuple[str, str]  # (type, queue)

@@ -1,14 +1,8 @@
 """The reference model for task inputs: which tasks receive which results, and how long the results are retained."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from tq.model.enums import FINAL_STATES, State
 from tq.model.task_spec import Spec
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 
 class Inputs:

@@ -1,18 +1,12 @@
 """The reference model for per-key limits. Every query scans all tasks."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from tests.simulation.statemachine.model_rates import Bucket
 from tq import limits
 from tq.model.enums import FINAL_STATES, STEP_HEADER, State
 from tq.model.rates import Rate, parse
 from tq.model.task_spec import Spec
 from tq.store import keys
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 Key = tuple[str, str, str]  # (kind, queue, key)
 

@@ -1,17 +1,13 @@
 """The reference model for the key-value store: one dict of values, and one of the members that were counted."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tq.statemachine import key_values
 from tq.statemachine.commands import KeyValueAction
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model
+lazy from tests.simulation.statemachine.model import Model
 
 
 class KeyValues:

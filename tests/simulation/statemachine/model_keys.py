@@ -1,7 +1,5 @@
 """The reference model for API keys and the audit log."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq import limits

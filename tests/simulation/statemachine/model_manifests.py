@@ -4,19 +4,15 @@ It covers workers without restricted API keys. ``tests/unit/statemachine/manifes
 hook names that manifests add.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tq.errors import Conflict, SessionLost
 from tq.model.manifest import TaskDeclaration
 from tq.model.named_limits import LimitUse
 from tq.model.task_spec import Spec, parse
 from tq.statemachine import commands as c
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 FILLED = ("queue", "priority", "retry", "timeout_ms", "deadline_ms", "expires_in_ms", "order_key", "fair_key")
 

@@ -5,12 +5,10 @@ bounds head starts, so the model gives one of three answers: a start is forbidde
 last case, it follows the state machine (``model_choices.py``).
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from fractions import Fraction
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, NotFound, SessionLost
@@ -29,9 +27,7 @@ from tq.model.named_limits import (
 from tq.statemachine import commands as c
 from tq.statemachine.views import limit_views
 from tq.store.txn import ReadTxn
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 HEAD_STARTS_MS_MAX = 4_000
 OWN_DELAY_MS_MAX = 3_600_000

@@ -1,18 +1,13 @@
 """The reference model for attempts whose handlers may outlive them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from tests.simulation.statemachine.model_key_limits import keys_of, order_key_of
 from tq.model.enums import CRON_HEADER, Feature, State
 from tq.model.task_spec import UNIQUE_PENDING, Spec
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
-    from tests.simulation.statemachine.model_named_limits import Charge
-    from tq.statemachine.commands import OverrunsEnd
+lazy from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model_named_limits import Charge
+lazy from tq.statemachine.commands import OverrunsEnd
 
 
 @dataclass

@@ -1,18 +1,14 @@
 """The reference model for paused tasks and their resolutions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tests.simulation.statemachine import model_records
 from tq import limits
 from tq.errors import Conflict, InvalidState, TqError
 from tq.model.enums import State
 from tq.statemachine import commands as c
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 FIRST_DELAY_MS, LONGEST_DELAY_MS = 15_000, 900_000
 

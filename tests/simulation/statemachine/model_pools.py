@@ -1,16 +1,12 @@
 """The reference model for the retirement of schedules."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from tq.errors import SessionLost
 from tq.model.enums import FEATURES, Feature
 from tq.model.task_spec import parse
 from tq.statemachine import commands as c
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model
+lazy from tests.simulation.statemachine.model import Model
 
 
 class Code(NamedTuple):

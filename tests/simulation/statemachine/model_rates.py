@@ -1,15 +1,10 @@
 """The reference model for queue limits. A rate limit is a list with the time at which each start is paid off."""
 
-from __future__ import annotations
-
 from fractions import Fraction
-from typing import TYPE_CHECKING
 
 from tq.model.enums import State
 from tq.model.rates import Rate, parse
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 UNLIMITED = 10**9
 

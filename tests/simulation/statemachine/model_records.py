@@ -1,7 +1,5 @@
 """The few facts that the reference model reads from step records. Any other content is opaque."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Any
 

@@ -1,16 +1,11 @@
 """The reference model for the tasks and promises that a step history refers to, also after continue-as-new."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from tests.simulation.statemachine.model_records import is_handed_over, referenced_ids
 from tq.model.enums import FINAL_STATES, State, SubmitOutcome
 from tq.model.task_spec import Spec
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 ID_TIME_BYTES = 6
 KEYED_PREFIX = b"prom"

@@ -1,8 +1,6 @@
 """The reference model for rerunning tasks as new tasks."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 import cbor2
@@ -11,9 +9,7 @@ from tq.errors import Conflict, InvalidRequest, InvalidState
 from tq.model.enums import FINAL_STATES, State, SubmitOutcome
 from tq.model.task_spec import ON_DONE, encode
 from tq.statemachine import commands as c
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model
+lazy from tests.simulation.statemachine.model import Model
 
 FILLER = [0, cbor2.dumps([6, b"", "", 0, []])]
 

@@ -1,15 +1,11 @@
 """The reference model for which finished tasks are still needed, and for the size limit, computed by full scans."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tq import limits
 from tq.model.enums import FINAL_STATES, State
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
-    from tests.simulation.statemachine.model_groups import Group
+lazy from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model_groups import Group
 
 DAY = 86_400_000
 

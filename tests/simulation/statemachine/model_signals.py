@@ -1,9 +1,7 @@
 """The reference model for signals. A mailbox is a list in the order of arrival."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tests.simulation.statemachine.model_named_limits import waits_for_step
 from tests.simulation.statemachine.model_records import received_signal
@@ -13,9 +11,7 @@ from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound, QueueFul
 from tq.model.enums import FINAL_STATES, SubmitOutcome
 from tq.model.task_spec import UNIQUE_PENDING, Spec, parse
 from tq.statemachine import commands as c
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 
 @dataclass(frozen=True)

@@ -1,16 +1,12 @@
 """Submissions that cancel their key's holders. Only a request with one task is modelled."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tq import limits
 from tq.errors import Conflict
 from tq.model.enums import STEP_HEADER, SubmitOutcome
 from tq.model.task_spec import Spec
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 
 def validate(model: Model, spec: Spec) -> list[Any] | None:

@@ -1,13 +1,7 @@
 """The reference model for tasks that take turns after reaching ``crashes_max`` beside other tasks."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from tq.model.enums import State
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 SECOND_MS, HOUR_MS = 1_000, 3_600_000
 

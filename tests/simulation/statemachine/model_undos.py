@@ -1,17 +1,11 @@
 """The reference model for compensation, and for the operations that compensation rules out."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from tq import limits
 from tq.errors import InvalidState, TqError
 from tq.model.enums import FINAL_STATES, STEP_HEADER, State, SubmitOutcome
 from tq.model.task_spec import ON_DONE, Spec, encode
 from tq.statemachine import commands as c
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 
 class Undos:

@@ -1,9 +1,7 @@
 """The reference model for the runs in which a task leaves its ``finally`` and ``with`` blocks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import cbor2
 
@@ -11,9 +9,7 @@ from tq import limits
 from tq.errors import InvalidRequest
 from tq.model.enums import FINAL_STATES, Feature, Outcome
 from tq.model.task_spec import Retry
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 ENDING = cbor2.dumps([14, b"", "", 0])
 PRELUDE = cbor2.dumps([6, b"", "", 0, [], {"prelude": True}])

@@ -1,15 +1,11 @@
 """The reference model for stored values."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tq import limits
 from tq.model.enums import ReportOutcome
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model
+lazy from tests.simulation.statemachine.model import Model
 
 
 @dataclass

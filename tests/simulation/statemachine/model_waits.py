@@ -1,8 +1,6 @@
 """The reference model for suspended tasks and promises."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tests.simulation.statemachine.model_deadlocks import would_deadlock
 from tests.simulation.statemachine.model_key_limits import order_key_of
@@ -14,9 +12,7 @@ from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound
 from tq.model.enums import FAIL, FINAL_STATES, STEP_HEADER, SettleOutcome, State, SubmitOutcome
 from tq.model.task_spec import Spec, parse
 from tq.statemachine import commands as c
-
-if TYPE_CHECKING:
-    from tests.simulation.statemachine.model import Model, Task
+lazy from tests.simulation.statemachine.model import Model, Task
 
 YEAR_MS = 365 * 86_400_000
 EARLY_COMPLETION_KEEP_MS = 30 * 86_400_000

@@ -1,7 +1,5 @@
 """Runs random commands on the state machine and on the reference model, and compares them."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ generator, record new digests with:
     PYTHONPATH=<tree of that version> python tests/simulation/statemachine/old_logs.py > old_logs_states.txt
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

@@ -6,8 +6,6 @@
         > old_workflow_logs_states.txt
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import cbor2

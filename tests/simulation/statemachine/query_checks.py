@@ -1,7 +1,5 @@
 """Compares the queries in ``tq/statemachine/views/queries.py`` with the reference model."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

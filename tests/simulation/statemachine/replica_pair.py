@@ -1,7 +1,5 @@
 """Two state machines that apply the same log and must agree."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """The reference model and the simulator's log checkers each catch mutations of limits, batches, hooks and values."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.statemachine.harness import START_MS, Harness

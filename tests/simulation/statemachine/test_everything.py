@@ -6,8 +6,6 @@ node behaves like one that kept running, and the state is empty after all retent
 Some runs use small batch sizes to imitate thousands of tasks. ``TQ_LONG=1`` runs many more seeds.
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Adding a task option does not change existing behaviour, as shown with a fictitious option."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -6,8 +6,6 @@ again on LMDB and on a store that is rolled back midway, and all digests must ma
 examples, and compares the full state after each entry.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

@@ -3,8 +3,6 @@
 IDs, keys and dependencies come from small sets so that they collide, which is rare in ``test_model.py``.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from typing import Any

@@ -3,8 +3,6 @@
 ``TQ_LONG=1`` runs many more seeds, and compares the full state more often.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Compares the state machine with the reference model on random, mostly valid, group operations."""
 
-from __future__ import annotations
-
 import os
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """Compares the state machine with the reference model while keyed tasks keep failing, which is rare in other tests."""
 
-from __future__ import annotations
-
 import os
 import random
 

@@ -1,7 +1,5 @@
 """Compares the state machine with the reference model while many submissions cancel their key's holder."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.statemachine.generator import QUEUES, TYPES, UNIQUE_KEYS

@@ -4,8 +4,6 @@ Every counter equals a recount, no concurrency is exceeded, claims are notified 
 node behaves like one that kept running, and nothing is left once all tasks have finished.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections import Counter

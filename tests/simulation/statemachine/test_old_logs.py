@@ -1,7 +1,5 @@
 """Logs in older formats still produce exactly the same state."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

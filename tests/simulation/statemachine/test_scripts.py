@@ -5,8 +5,6 @@ an expected output can only be wrong if both are. After an intended change, run 
 --rewrite`` to record the new output, and review the diff.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Work of other callers, which must complete with its own result whatever happens to the workflow."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, NamedTuple
 

@@ -1,16 +1,13 @@
 """A test case, which is a workflow and a sequence of disturbances, and its generation from a seed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
-from typing import Literal, TypeVar
+from typing import Literal
 
 import attrs
 
 from tests.simulation.workflows.expressions import Call, Chain, Group, Policy, Step, Way, chain_of, map_calls
 
-T = TypeVar("T")
 Verb = Literal[
     "cancel",
     "retry",
@@ -210,5 +207,5 @@ class _Generator:
     def _chance(self, probability: float) -> bool:
         return self._random.random() < probability
 
-    def _sometimes(self, probability: float, value: T) -> T | None:
+    def _sometimes[T](self, probability: float, value: T) -> T | None:
         return value if self._chance(probability) else None

@@ -1,7 +1,5 @@
 """The meaning of a workflow in plain Python: a chain is a loop, a group is a list, and a failure is an exception."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum
 

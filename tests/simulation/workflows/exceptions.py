@@ -1,7 +1,5 @@
 """The complete list of exceptions to the rules in ``oracle.py``, each with its reason."""
 
-from __future__ import annotations
-
 from tests.simulation.workflows.evaluation import Evaluation, Outcome
 from tests.simulation.workflows.expressions import Call, Chain, Group, Step, calls_in, walk
 from tests.simulation.workflows.history import History

@@ -1,7 +1,5 @@
 """Workflows as plain data, which ``program.py`` submits to tq and ``evaluation.py`` evaluates in Python."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, Literal
 

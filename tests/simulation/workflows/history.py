@@ -1,7 +1,5 @@
 """What a user can observe of one case: the runs of the task functions, and the user's own actions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Set
 from itertools import product
 

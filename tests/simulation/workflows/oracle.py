@@ -4,8 +4,6 @@ The oracle does not predict timing. Whenever a part starts or the workflow has f
 with the outcomes that the task functions have had so far, and compares.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The user's program: an app whose tasks record their runs, and the translation of expressions into its workflows."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

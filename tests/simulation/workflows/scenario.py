@@ -1,7 +1,5 @@
 """Plays a case on a test broker as a user would, and lets the oracle check what happens."""
 
-from __future__ import annotations
-
 import contextvars
 import traceback
 from collections.abc import Iterator

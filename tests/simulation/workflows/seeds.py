@@ -1,7 +1,5 @@
 """Plays the case of a seed, and describes its failure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from textwrap import indent
 

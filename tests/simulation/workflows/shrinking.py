@@ -1,7 +1,5 @@
 """Reduces a failing case to one that has the same kind of violation, and from which nothing can be removed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs ``delay_proxy.c``, which delays TCP connections precisely. It needs Linux and a C compiler."""
 
-from __future__ import annotations
-
 import struct
 import time
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ This requires Linux and a C compiler. Example:
     machine.wall_offset_ms = 90_000       # at any time, even while the broker is running
 """
 
-from __future__ import annotations
-
 import mmap
 import struct
 import subprocess

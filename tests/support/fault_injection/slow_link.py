@@ -1,7 +1,5 @@
 """A loopback relay that limits the bandwidth of each connection, in both directions."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -8,8 +8,6 @@ with its own session, directory, environment and standard streams, and it exits 
 fork can hide a fault that depends on the order of imports. ``server.py`` describes the protocol.
 """
 
-from __future__ import annotations
-
 import atexit
 import itertools
 import json

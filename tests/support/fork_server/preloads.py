@@ -1,7 +1,5 @@
 """Decides which commands may be forked, and which modules their server imports beforehand."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping, Sequence

@@ -9,8 +9,6 @@ connection, and the monitor later sends the exit code. The monitor reaps the com
 code. Until then the test can signal the process ID, as with ``subprocess.Popen``.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import json

@@ -5,8 +5,6 @@ conda-forge's Python, and podman caches it. Only one run can be in progress on a
 server among all its networks.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Runs a Docker Engine in private namespaces, where it has no internet access and affects no other engine."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

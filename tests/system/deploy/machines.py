@@ -1,7 +1,5 @@
 """Containers with systemd and a clone of the repository, which run the commands in docs/operations/."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ The machine is a private mount and network namespace. The real root file system 
 the script changes is in memory. systemd, SSH, Python and tq are the shell scripts in ``PROGRAMS``.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The Compose file turns ``cluster.bootstrap`` on only for the first start."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

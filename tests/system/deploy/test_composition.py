@@ -5,8 +5,6 @@ Each test runs on Podman with podman-compose and with Docker Compose, and on Doc
 Grafana is excluded because its image is only available from a registry. ``test_prometheus.py`` tests its queries.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

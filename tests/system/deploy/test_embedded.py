@@ -1,7 +1,5 @@
 """An embedded application as PID 1 of a container with 512 MB of memory and a 500 MB volume."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

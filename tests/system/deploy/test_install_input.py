@@ -1,7 +1,5 @@
 """The input that deploy/install.sh accepts and sends. A stand-in for ssh records it, so nothing is installed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """What deploy/install.sh changes on a machine. The other tests of an installation need containers."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """deploy/install.sh creates no second cluster, overwrites nothing, and completes an interrupted command."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """deploy/install.sh takes over a manual installation of 0.15.0, and a failed upgrade leaves a node that starts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The manifests are valid for an older and a newer Kubernetes version, and have the settings that a cluster needs."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs the plain restore steps from the Kubernetes guide, with a fake ``kubectl`` that runs pod commands locally."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

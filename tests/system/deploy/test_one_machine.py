@@ -1,7 +1,5 @@
 """Runs the single-node setup from docs/operations/deployment.md under a real systemd."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

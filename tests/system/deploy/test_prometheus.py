@@ -1,7 +1,5 @@
 """The alerts fire when they should, and every alert and dashboard query matches the metrics of a real cluster."""
 
-from __future__ import annotations
-
 import http
 import json
 import re

@@ -1,7 +1,5 @@
 """Static checks of the systemd units. ``make containers`` also starts them."""
 
-from __future__ import annotations
-
 import configparser
 import shutil
 import subprocess

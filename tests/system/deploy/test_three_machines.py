@@ -1,7 +1,5 @@
 """Sets up three machines as in docs/operations/, upgrades them, restores a backup, and replaces a machine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,12 +1,10 @@
 """Three brokers configured by ``tq config init``, a worker and a client, each on its own simulated host."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.integration.cluster.processes import tq
 from tests.system.hosts.network import Host, Network
@@ -17,8 +15,6 @@ BROKERS = ("broker1", "broker2", "broker3")
 ADDRESSES = ",".join(f"{name}:7379" for name in BROKERS)
 METRICS = 9091
 SHORT = {"TQ_LEASES__LEASE_MS": "2000", "TQ_LEASES__HEARTBEAT_MS": "500", "TQ_LEASES__SESSION_MS": "2000"}
-
-T = TypeVar("T")
 
 
 class Cluster:
@@ -115,7 +111,7 @@ class Cluster:
         assert leaders[0] is not None
         return leaders[0]
 
-    def with_client(self, scenario: Callable[[Client], T]) -> T:
+    def with_client[T](self, scenario: Callable[[Client], T]) -> T:
         """Run a scenario with a client on the client's host."""
         key = self.admin_key.read_text().strip()
 

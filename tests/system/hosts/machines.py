@@ -1,7 +1,5 @@
 """Machines on which the documented membership commands run."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -8,8 +8,6 @@ this process exits.
 Requires root and the commands in ``REQUIRED_COMMANDS``.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil
@@ -19,7 +17,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from tq.bench.processes import Process
 
@@ -40,8 +38,6 @@ table inet links {
 """
 CLONE_FS, CLONE_NEWNS, CLONE_NEWNET = 0x200, 0x20000, 0x40000000
 END_SECONDS_MAX = 10
-
-T = TypeVar("T")
 
 
 def skip_reason() -> str | None:
@@ -107,7 +103,7 @@ class Host(Namespace):
         self.processes: list[Process] = []
         self.run("nft", "-f", "-", text=RULES)
 
-    def call(self, function: Callable[..., T], *arguments: object) -> T:
+    def call[T](self, function: Callable[..., T], *arguments: object) -> T:
         """Call a function on this host. It runs in a new thread, because each thread can have its own namespaces."""
         outcomes: list[tuple[T | None, BaseException | None]] = []
 

@@ -1,7 +1,5 @@
 """A cluster on a real network stack keeps serving clients when hosts and links fail."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The three-node proxy configurations of docs/reference/http.md, unchanged, through restarts and partitions."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json

@@ -1,7 +1,5 @@
 """Add and remove machines under load, using the exact commands in docs/operations/membership.md."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from pathlib import Path

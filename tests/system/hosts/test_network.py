@@ -1,7 +1,5 @@
 """Tests of the simulated hosts: connectivity, partitions, name resolution and cleanup."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

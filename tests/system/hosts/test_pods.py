@@ -2,8 +2,6 @@
 probes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

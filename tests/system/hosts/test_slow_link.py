@@ -1,7 +1,5 @@
 """A new node receives its snapshot over a slow, lossy link."""
 
-from __future__ import annotations
-
 import os
 import re
 import threading

@@ -3,8 +3,6 @@
 It then kills the process at a few calls, and simulates power loss at every call of the restarted process.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

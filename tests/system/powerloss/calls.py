@@ -4,8 +4,6 @@ Paths are relative to that directory. A ``Mark`` is a line that the process wrot
 acknowledgement log), which is outside the directory. It records what had been acknowledged at that point.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 It writes a line to the acknowledgement log before and after the conversion.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import closing

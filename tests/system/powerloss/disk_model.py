@@ -14,8 +14,6 @@ grown but its new bytes were lost, it either contains zeros or keeps its old siz
 new last page and changes the size, and either part can survive without the other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Small file systems for the full-disk scenarios, which run in a private mount namespace."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

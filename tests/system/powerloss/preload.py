@@ -4,8 +4,6 @@ It misses calls that bypass libc or use a function that preload.c does not wrap.
 both are available.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import struct

@@ -5,8 +5,6 @@ each acknowledgement to the acknowledgement log as one line of JSON: committed e
 and clock changes. If the acknowledgement log is not empty, it continues where the previous process was killed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Starts a node from a disk image, finishes all tasks, and checks that nothing acknowledged was lost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Records a node, simulates power loss at the recorded calls, and restarts the node from each resulting disk."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

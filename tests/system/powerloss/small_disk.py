@@ -3,8 +3,6 @@
 ``test_small_disk.py`` runs this in a mount namespace, so the file system is private and disappears with the process.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Callable

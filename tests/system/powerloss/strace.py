@@ -1,7 +1,5 @@
 """Records calls with strace, which sees every system call."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

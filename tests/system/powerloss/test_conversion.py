@@ -1,7 +1,5 @@
 """A power loss at any system call of a store's conversion leaves all rows, in either the old or the new format."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 

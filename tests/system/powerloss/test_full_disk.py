@@ -3,8 +3,6 @@
 ``RLIMIT_FSIZE`` simulates the full disk. Depending on the limit, a write fails in the log or in a store checkpoint.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

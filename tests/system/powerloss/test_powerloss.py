@@ -1,7 +1,5 @@
 """The short version of ``make powerloss``: power is lost at some recorded calls, or at all with ``TQ_LONG=1``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from types import ModuleType

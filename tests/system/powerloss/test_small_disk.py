@@ -1,7 +1,5 @@
 """Real brokers with a full disk restart, keep running tasks, and accept new ones after a purge."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """An embedded queue on a full disk keeps its tasks, and can start and purge them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ The target for submit, claim and report together is 20 µs on LMDB. Each figure 
 background load can only add time. ``--profile`` profiles one round on LMDB.
 """
 
-from __future__ import annotations
-
 import cProfile
 import pstats
 import sys

@@ -3,8 +3,6 @@
 The results are shares and counts, so they depend little on the machine's speed.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import statistics

@@ -1,7 +1,5 @@
 """The tasks of the ``limits`` scenario: ``tq worker tests.tools.bench.limited_tasks``."""
 
-from __future__ import annotations
-
 import http.client
 import time
 from contextlib import closing

@@ -4,8 +4,6 @@ Each task has a fair key, a shared rate, and a concurrency limit and a quota for
 baseline run at the same time and take turns, so that changes in background load affect both.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -3,8 +3,6 @@
 It counts over a sliding window. Unlike a token bucket or a fixed window, that allows no minute to exceed the limits.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -5,8 +5,6 @@ the same work in both cases. It closes a connection after one read. A silent con
 limit evicts it.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import threading

@@ -4,8 +4,6 @@ Each connection stays open until the broker closes it, so the broker's connectio
 flood, the connections cost the sender almost nothing. Only key guessing needs a full TLS handshake.
 """
 
-from __future__ import annotations
-
 import argparse
 import ssl
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The scenarios that measure tq's internals and defences. They share the testbed of ``tq bench``."""
 
-from __future__ import annotations
-
 import statistics
 import sys
 import tempfile

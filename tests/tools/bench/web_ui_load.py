@@ -1,7 +1,5 @@
 """Simulates web UI users. Each one reloads the overview every two seconds, as the page's script does."""
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import threading

@@ -6,8 +6,6 @@ The programs cancel, retry, resubmit and signal small workflows, and interrupt t
 cached in ``build/differential``, and ``make differential SEED=7 RUNS=1`` shows one program.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

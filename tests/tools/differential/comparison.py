@@ -1,7 +1,5 @@
 """Classifies the differences between two runs of one program."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 This module also runs on the previous release, so it may use only that release's public API.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import logging

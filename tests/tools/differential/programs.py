@@ -4,8 +4,6 @@ The programs are smaller than those of the random workflow test, so that a diffe
 They also have options for which that test's oracle has no rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from typing import Any, Literal

@@ -4,8 +4,6 @@ Text outside a page's markers is written manually and is preserved. A test compa
 `make pages` after you change a command or a setting.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

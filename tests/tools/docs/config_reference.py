@@ -4,8 +4,6 @@
 the page.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any, Literal, get_args, get_origin

@@ -1,7 +1,5 @@
 """Generate docs/reference/defaults.md from ``tq/limits.py``. ``make pages`` runs this module."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tq import limits

@@ -1,7 +1,5 @@
 """Converts Google-style docstrings to Markdown."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ The file lists every message with its number, its fields, and example frames wit
 ``{"hex": "00ff"}``. Scalar task options that are missing from docs/internals/protocol.md also get a row there.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

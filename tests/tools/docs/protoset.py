@@ -5,8 +5,6 @@ number. It then writes the descriptor set that the server and grpcurl read. Add 
 manually.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator, Sequence, Set
 from importlib.resources import files

@@ -1,7 +1,5 @@
 """Regenerate the state diagram in the lifecycle page from the transition table. ``make pages`` runs this module."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tq.model.enums import State

@@ -14,8 +14,6 @@ suite.
 A missing test, an import error or a crash of pytest aborts the run instead of counting as a catch.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """All mutations, and the suites in which to look for a test that catches each."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Mutations of the state machine's rules for signals, pauses, continue-as-new and log formats."""
 
-from __future__ import annotations
-
 from tests.tools.mutants.plant import Mutant, mutant_of
 from tests.tools.mutants.suites import Scenarios, Suite, Tests
 

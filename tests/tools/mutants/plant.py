@@ -1,7 +1,5 @@
 """Applies a mutation to a copy of the source."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager

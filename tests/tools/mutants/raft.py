@@ -1,7 +1,5 @@
 """Raft mutations. Each removes one mechanism that ensures safety or liveness."""
 
-from __future__ import annotations
-
 from tests.tools.mutants.plant import Mutant, mutant_of
 from tests.tools.mutants.suites import Suite, Tests
 

@@ -1,7 +1,5 @@
 """Mutations of durable execution."""
 
-from __future__ import annotations
-
 from tests.tools.mutants.plant import Mutant, mutant_of
 from tests.tools.mutants.suites import Suite, Tests
 

@@ -4,8 +4,6 @@ Only a test or scenario that ran and failed is a failure. Anything else, such as
 be imported, ends the program, because it would otherwise count as catching every mutation.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ The current manual changes together with the code, so it cannot show that a prog
 works. The current tests run in a copy of the repository that has the old pages. Arguments are passed to pytest.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

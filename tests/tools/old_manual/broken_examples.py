@@ -1,7 +1,5 @@
 """The examples in the manual of 0.15.0 that a later release has broken on purpose."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import attrs

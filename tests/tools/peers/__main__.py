@@ -5,8 +5,6 @@ the packages in requirements.txt. Some unpublished parts also need a C compiler,
 or the packages in coroutines/requirements.txt.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -4,8 +4,6 @@ Unlike a duration, a count depends little on the speed of the machine, so it rev
 count is not exact, because timers also run code, and because slower operations share fewer messages.
 """
 
-from __future__ import annotations
-
 import cProfile
 import os
 import sys

@@ -1,7 +1,5 @@
 """Compares three tq nodes with a quorum queue on three RabbitMQ nodes, on loopback and in imitated zones."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

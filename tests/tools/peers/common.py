@@ -1,7 +1,5 @@
 """Helpers for both benchmarks: starting tq nodes and counting task runs."""
 
-from __future__ import annotations
-
 import os
 import select
 from pathlib import Path

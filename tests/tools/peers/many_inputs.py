@@ -1,7 +1,5 @@
 """Compares ``map`` with joblib's ``Memory`` in inputs per CPU second, for a function that does no work."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import subprocess

@@ -4,8 +4,6 @@ A Python client library would limit the rate before either broker does. Both sys
 client: one thread that sends prepared frames, in the same loop, and checks every response.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import struct

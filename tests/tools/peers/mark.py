@@ -1,7 +1,5 @@
 """The benchmark task for every system. It writes one byte to a pipe, so that all systems are counted the same way."""
 
-from __future__ import annotations
-
 import os
 
 Document = dict[str, str]

@@ -1,7 +1,5 @@
 """Uses plain RabbitMQ messages as tasks. ``python -m tests.tools.peers.on_rabbitmq`` is the worker."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from tests.tools.peers import mark
 from tq import App
 

@@ -4,8 +4,6 @@ SIGUSR1 starts counting and SIGUSR2 stops it. Each signal is confirmed with a li
 holds the number of calls that were counted.
 """
 
-from __future__ import annotations
-
 import cProfile
 import os
 import signal

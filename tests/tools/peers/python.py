@@ -4,8 +4,6 @@ It prefers the current interpreter, then the first suitable one on ``PATH``, and
 before any virtual environment exists.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

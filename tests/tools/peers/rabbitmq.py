@@ -1,7 +1,5 @@
 """Starts isolated RabbitMQ nodes with their own ports, cookie, directories and port mapper (epmd)."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ The speed of a shared machine drifts within minutes, so two figures are comparab
 the other. Each round therefore measures every system once, and ratios are computed within a round.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 import sys

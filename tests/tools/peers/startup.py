@@ -1,7 +1,5 @@
 """Compares the time that a new process needs before it can submit tasks."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

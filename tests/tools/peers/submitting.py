@@ -4,8 +4,6 @@ Run it as ``python -m tests.tools.peers.submitting MODULE SECONDS``. With 0 seco
 of input.
 """
 
-from __future__ import annotations
-
 import importlib
 import math
 import sys

@@ -5,8 +5,6 @@ several tasks had. Comprehensions and lambdas count as part of the enclosing fun
 in whether they are calls.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -4,8 +4,6 @@ The signals are those of ``profiled``. Each is confirmed with a line of JSON on 
 the calls that were recorded.
 """
 
-from __future__ import annotations
-
 import _thread
 import json
 import os

@@ -1,22 +1,19 @@
 """Finds each system's fastest worker setting before the rounds, and reports the settings that were tried."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Generic, TypeVar
 
 import attrs
 
 from tests.tools.peers import rounds
 
-Setting = TypeVar("Setting", str, int)
-"""A worker's command-line options, or a number such as its threads."""
-
 
 @attrs.frozen
-class Tuning(Generic[Setting]):
-    """The settings that one system tried. ``unit`` says what numeric settings count."""
+class Tuning[Setting]:
+    """The settings that one system tried. ``unit`` says what numeric settings count.
+
+    A setting is a worker's command-line options, or a number such as its threads.
+    """
 
     tried: Sequence[Setting]
     fastest: Setting

@@ -1,7 +1,5 @@
 """Imitates three availability zones with cloud volumes on one machine, in the same way for every system."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple

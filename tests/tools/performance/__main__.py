@@ -3,8 +3,6 @@
 Run it with ``make bench-docs`` on an idle machine. With five rounds, it takes up to 35 minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterable
 from functools import partial

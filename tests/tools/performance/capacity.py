@@ -1,7 +1,5 @@
 """Repeats the scenario ``capacity`` in alternating rounds, confirms its sustained rate, and formats its tables."""
 
-from __future__ import annotations
-
 import statistics
 import sys
 from collections.abc import Callable, Iterator

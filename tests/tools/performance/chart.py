@@ -1,7 +1,5 @@
 """Draws the capacity curves as an SVG image: a line through the medians, and a band for the range of the rounds."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The clusters that the performance page compares, and the format of its figures."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import tempfile

@@ -1,7 +1,5 @@
 """Derives the README's performance table from the performance page, so that each figure has one source."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import NamedTuple

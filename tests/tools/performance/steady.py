@@ -1,7 +1,5 @@
 """Repeats the scenario ``steady`` in alternating rounds. The clusters keep running, because filling them takes long."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 

@@ -4,8 +4,6 @@ A stage is due until it has passed with its current inputs. The packages need a 
 changelog. SHA256SUMS is written last, so its absence means that the release is not ready.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 The arguments are its directory and, optionally, a Python version.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from pathlib import Path

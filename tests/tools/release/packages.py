@@ -4,8 +4,6 @@ The wheel and the source archive are each installed into a new virtual environme
 submits from another environment.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Runs the stages of a release, and records the inputs with which each one passed."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Finds the supported versions of Python, and runs commands for the release."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

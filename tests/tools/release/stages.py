@@ -1,7 +1,5 @@
 """The stages of a release, and the files on which each one depends."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

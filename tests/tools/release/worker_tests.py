@@ -1,7 +1,5 @@
 """Runs ``make test-worker`` with the Python version in the argument, and keeps its environment for the next run."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -9,8 +9,6 @@ cover TLS, failovers, backups, gRPC or Django. The charts and a few small caches
 ``growth.py`` lets memory rise slightly.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

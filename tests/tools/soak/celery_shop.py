@@ -1,7 +1,5 @@
 """The soak test's Celery application, which uses tq as its broker and result backend."""
 
-from __future__ import annotations
-
 from celery import Celery
 
 app = Celery("shop", broker="tq://", backend="tq://")  # The addresses come from TQ_BROKERS.

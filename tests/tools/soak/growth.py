@@ -1,7 +1,5 @@
 """Decides which measurements kept growing in the second half of a run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 Sample = Mapping[tuple[str, str], float]

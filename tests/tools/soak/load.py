@@ -1,7 +1,5 @@
 """The soak test's client. It uses each feature in every round, with new names, and prints the round's number."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 import time

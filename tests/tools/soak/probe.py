@@ -3,8 +3,6 @@
 Some tables and caches take days to reach their real limits, which would look like a leak in a run of an hour.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

@@ -1,7 +1,5 @@
 """An application whose names change with each deploy, except for one task type and its queue."""
 
-from __future__ import annotations
-
 import os
 
 from tq import App, Finished

@@ -1,7 +1,5 @@
 """The application of the soak test's long-lived workers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import timedelta
 

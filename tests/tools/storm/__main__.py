@@ -9,8 +9,6 @@ The brokers share half of this machine's CPUs, and the workers share the rest, s
 A run takes about 90 seconds and needs two idle cores. ``--workers 600`` suits a busy machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

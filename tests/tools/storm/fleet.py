@@ -6,8 +6,6 @@ mirrors the loops around them in ``tq/worker/driver.py``, ``tq/worker/session/he
 runs with tq 0.4.0, whose workers do not move to the leader.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -9,8 +9,6 @@ The fleet has its own process, so that it cannot block the submitter. The report
 from its pauses. If that is a large part of the longest delay, the machine was too busy for a valid measurement.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing

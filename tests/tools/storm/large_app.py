@@ -1,7 +1,5 @@
 """An application with 300 task types, 20 queues, 10 named limits, 30 hooks and 30 schedules."""
 
-from __future__ import annotations
-
 from tq import App, Finished
 
 app = App()

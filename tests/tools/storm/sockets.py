@@ -5,8 +5,6 @@ ready, and with False at the deadline. Trio and one thread per worker were tried
 more CPU time than two cores have, which starved the brokers.
 """
 
-from __future__ import annotations
-
 import heapq
 import os
 import select

@@ -6,8 +6,6 @@ and must complete. No subprocess of an interrupted child process may be left run
 The tasks use locks, queues, logging, subprocesses and a database pool. CI runs a short form.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

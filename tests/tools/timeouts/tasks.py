@@ -1,7 +1,5 @@
 """Tasks that share locks, queues, a log handler and a database pool. ``work`` never ends if ``rounds`` is None."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import os

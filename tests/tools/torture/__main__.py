@@ -1,7 +1,5 @@
 """Runs the fault-injection test with real processes. Run it with ``make torture NODES=N MINUTES=M``."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

@@ -1,7 +1,5 @@
 """Completes the orders' promises. Each value is unique, so that the checker can identify the accepted one."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Checks that each campaign (see campaigns.py) has completed with the whole workflow of exactly one attempt."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 It extends the app of documents.py, and records its effects in the same ledger. campaign_checks.py checks them.
 """
 
-from __future__ import annotations
-
 import random
 import uuid
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Generates a reproducible fault schedule from a seed."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 

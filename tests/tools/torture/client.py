@@ -4,8 +4,6 @@ It records each request and response, and exits when a file named ``stop`` appea
 the number of waiting tasks, so that the drain at the end is short.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import time

@@ -1,7 +1,5 @@
 """The client side of orders, documents and campaigns: submits tasks, completes promises, and cancels a few."""
 
-from __future__ import annotations
-
 import random
 import uuid
 from collections import deque

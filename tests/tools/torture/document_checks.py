@@ -8,8 +8,6 @@ hook      The hook of each document ran, and saw its final state.
 value     A value is that of the last attempt that set it, and a replay does not publish it again.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 It extends the app of orders.py, and records its effects in the same ledger. document_checks.py checks them.
 """
 
-from __future__ import annotations
-
 import random
 import time
 import uuid

@@ -1,7 +1,5 @@
 """Reads every task's final state at the end of a round and appends it to the history."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ At most a minority of the nodes is affected at a time, except when all are kille
 the cluster stays available. At the end, all processes are running and all links work.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

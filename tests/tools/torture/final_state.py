@@ -3,8 +3,6 @@
 Timers such as retention keep adding entries to the log of an idle cluster, so its nodes can stop at different indexes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The brokers of a torture run: a single node, or a cluster whose links can fail."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence

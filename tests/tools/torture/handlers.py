@@ -4,8 +4,6 @@ Each process that runs handlers, including each child of a process executor, is 
 records ``run`` when a handler starts, and the outcome just before the handler returns.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Finds calls that exceeded their timeout, using the timestamp of the writer's next record."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ The run itself also moves to a host, because the brokers are unreachable from ou
 links fail, including those of workers and clients. Certificates and API keys are replaced under load.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -9,8 +9,6 @@ All processes append whole lines to one file, so the lines are in chronological 
     answer    A promise has one value, and the order that awaited it received that value.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """Injects faults into the links between nodes on one machine."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Protocol

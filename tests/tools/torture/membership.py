@@ -7,8 +7,6 @@ brokers are upgraded. Runs with ``--hosts`` or ``--fixed-members``, and the shor
 membership changes.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import signal

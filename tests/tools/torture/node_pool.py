@@ -5,8 +5,6 @@ would be bypassed and partitions would have no effect. The nodes therefore list 
 fault library redirects their connections to the proxies.
 """
 
-from __future__ import annotations
-
 import shutil
 import uuid
 from collections.abc import Sequence

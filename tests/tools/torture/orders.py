@@ -4,8 +4,6 @@ It runs on trio, on asyncio, in threads and in child processes. Its effects are 
 orders hold a lock, which a step in ``finally`` releases.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import AsyncIterator

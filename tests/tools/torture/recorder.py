@@ -3,8 +3,6 @@
 Each line is a single write, so a kill can truncate only the last line.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -26,8 +26,6 @@ The summary's task and request counts exclude the order and document workloads. 
 node. If no leader is found, a fault that is aimed at the leader hits a random node, and still counts as a leader fault.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """The tasks of the torture run. Each payload specifies how the worker must handle the task."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

@@ -4,8 +4,6 @@ It reports after its leases have expired, releases tasks, abandons sessions with
 batches. The well-behaved workers are ``tq worker tests.tools.torture.handlers``.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

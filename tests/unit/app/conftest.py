@@ -1,7 +1,5 @@
 """Fixtures that provide an app connected to the real state machine, and a worker for it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Test support: a broker backed by the real state machine, and a worker that runs ready tasks on demand."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,6 +1,6 @@
 """Typical user types, in a module with postponed annotations."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - The tests need annotations that are strings.
 
 import dataclasses
 import enum

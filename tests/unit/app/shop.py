@@ -1,7 +1,5 @@
 """An app on the test broker whose task records when it starts and stops, for tests of cancellation and retry."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from datetime import timedelta
 

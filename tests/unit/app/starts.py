@@ -1,7 +1,5 @@
 """A record of task starts, for tests of limits."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 

@@ -1,7 +1,5 @@
 """Test support: runs a durable task repeatedly, with its step log kept in a list instead of a broker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Literal

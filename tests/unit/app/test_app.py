@@ -1,7 +1,5 @@
 """``App`` connects on first use, shares its client between threads, and has one client per process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

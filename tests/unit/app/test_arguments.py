@@ -1,7 +1,5 @@
 """Arguments are bound and rejected as in a Python call, and reach the function unchanged."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from functools import wraps

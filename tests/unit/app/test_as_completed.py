@@ -1,7 +1,5 @@
 """``as_completed`` yields handles in finishing order, for threads and coroutines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Requests from coroutines on trio and asyncio use the loop's own client, or else the blocking client's connection."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A task that would block on an unfinished task fails or pauses, instead of keeping its slot."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """New arguments replace those of a task that is waiting for a retry under the same unique key."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq import App, Conflict, Retry, Snooze, Unique, current, step

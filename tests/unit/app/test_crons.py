@@ -1,7 +1,5 @@
 """``@app.cron``: declaring schedules, running them, and changing them across deployments."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The default retry policy outlasts an outage, except where hours of retries would do harm."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq import (

@@ -1,7 +1,5 @@
 """The path from arguments to a payload, through the function, and back to a result."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence

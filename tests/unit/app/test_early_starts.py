@@ -1,7 +1,5 @@
 """The warning about a retry that makes scheduled tasks due early."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.app.shop import Shop

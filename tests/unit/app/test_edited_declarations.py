@@ -1,7 +1,5 @@
 """A deploy that edits a task's declaration does not change the outcome of a submission."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.app.edited_declarations import EDITS, FORMS, declare

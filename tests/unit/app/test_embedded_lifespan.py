@@ -1,7 +1,5 @@
 """The worker starts and stops at the right points of every kind of ASGI lifespan."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 
 import pytest

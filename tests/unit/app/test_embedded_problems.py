@@ -1,7 +1,5 @@
 """What ``Embedded.problems`` returns, and which of a queue's problems reach the application's log."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """``TaskHandle``: results, errors, cancellation and timeouts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A completion hook also applies in queues that none of its workers has served."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq import App, Finished

@@ -1,7 +1,5 @@
 """Tests of completion hooks, from the decorator through the worker to the real broker code."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Equal calls are recognized by their values, whatever bytes the codec produces."""
 
-from __future__ import annotations
-
 import dataclasses
 from contextlib import suppress
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Apps, tasks and handles keep their identity when they are copied or sent to another process."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """``App(include=...)``, and the errors for other task queues' ways to lay out a project."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Named limits on tasks: their declaration, and how workers charge, correct and pause them."""
 
-from __future__ import annotations
-
 import pickle
 
 import anyio

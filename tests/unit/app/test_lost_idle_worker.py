@@ -1,7 +1,5 @@
 """A task that is assigned to an idle worker whose machine has just been lost."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq import App, Retry

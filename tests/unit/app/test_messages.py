@@ -1,7 +1,5 @@
 """The complete wording of the app's messages. Other tests check exception classes, details and values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, cast
 

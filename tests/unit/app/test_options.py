@@ -1,7 +1,5 @@
 """Task options: checking their names, merging them, and deciding which errors are permanent."""
 
-from __future__ import annotations
-
 import datetime
 from typing import Any, get_type_hints
 

@@ -1,7 +1,5 @@
 """An outage stores and logs little, and an operator can end it."""
 
-from __future__ import annotations
-
 import html
 import re
 

@@ -1,7 +1,5 @@
 """The option ``owner``, its inheritance, and the tasks that a cancellation by tag spares."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, contextmanager
 
 import pytest

@@ -1,7 +1,5 @@
 """The problem list ranks failing steps high, and failures that the application has handled low."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Promises: creating, completing and failing them, with types checked on both sides."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The queues of a worker share its slots, unless its user has ordered them."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

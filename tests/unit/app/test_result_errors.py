@@ -1,7 +1,5 @@
 """The exceptions that ``result()`` raises for each final state."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The default retries of a scheduled run end before they would block the next run, and ``will_retry`` knows that."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq import App, Retry, Snooze, Unique, current, step

@@ -1,7 +1,5 @@
 """A retry of a dead task whose unique key another task has taken."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq import App, Fatal, InvalidRequest, Unique, sleep

@@ -1,7 +1,5 @@
 """Tests of sending and receiving signals in tasks that run on the in-memory broker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Changing a task by a key that has no holder."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Streaming partial results, which never makes a handler wait."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable
 

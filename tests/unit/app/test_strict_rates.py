@@ -1,7 +1,5 @@
 """No period has more starts than a rate with the default burst allows."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq import App

@@ -1,7 +1,5 @@
 """A submission whose unique key belonged to a cancelled task that is still stopping."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.app.shop import Shop

@@ -1,7 +1,5 @@
 """A task keeps its function's signature, and submissions carry the declared and per-call options."""
 
-from __future__ import annotations
-
 import inspect
 from decimal import Decimal
 from typing import Any

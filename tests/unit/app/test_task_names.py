@@ -1,7 +1,5 @@
 """A task's default name is the one under which a worker imports it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Updates of tasks that have not started, but that the broker holds or that a worker has prefetched."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

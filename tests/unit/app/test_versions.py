@@ -1,7 +1,5 @@
 """Rolling deployments, in which tasks of one code version meet workers of another, and permanent failures."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from typing import Any

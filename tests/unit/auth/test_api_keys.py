@@ -1,7 +1,5 @@
 """Generation and parsing of API keys."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

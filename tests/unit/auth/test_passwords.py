@@ -1,7 +1,5 @@
 """Hashing and verification of user-chosen passwords."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Permissions, roles and queue patterns."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.auth.permissions import (

@@ -1,7 +1,5 @@
 """The summary of the capacity curve."""
 
-from __future__ import annotations
-
 from math import inf
 
 from tq.bench.capacity import Point, summarize

@@ -1,7 +1,5 @@
 """Brokers that a tool starts for itself ignore the variables of a real deployment."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import attrs

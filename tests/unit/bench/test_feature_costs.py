@@ -1,7 +1,5 @@
 """Tests for the workloads of the feature cost benchmark."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.bench import watched_tasks

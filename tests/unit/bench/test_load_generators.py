@@ -1,7 +1,5 @@
 """Tests for the load generators."""
 
-from __future__ import annotations
-
 import threading
 import time
 from pathlib import Path

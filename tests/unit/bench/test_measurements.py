@@ -1,7 +1,5 @@
 """Tests for benchmark statistics and formatting."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.bench.measurements import Measurement, format_figure, get_percentile, summarize_latencies

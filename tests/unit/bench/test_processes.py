@@ -1,7 +1,5 @@
 """Tests for starting and stopping child processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

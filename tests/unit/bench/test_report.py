@@ -1,7 +1,5 @@
 """Tests for benchmark reports and host information."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests for the ``tq bench`` command, with fake scenarios."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for the benchmark scenarios that need no real cluster."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The cheap generator sends the codec's own requests, and counts only the tasks that the broker created."""
 
-from __future__ import annotations
-
 import select
 import time
 import uuid

@@ -1,7 +1,5 @@
 """Measures the cost of a call as the number of tq bytecodes that it executes, which is the same on every machine."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

@@ -8,8 +8,6 @@ client protocol, which detects duplicate or mismatched responses.
 Nothing happens until a test calls ``settle``, which does all pending work, or ``advance_ms``, which lets time pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

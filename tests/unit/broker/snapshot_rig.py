@@ -1,7 +1,5 @@
 """Shared fakes for the snapshot tests: a minimal Raft node, and a background runner that finishes on demand."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

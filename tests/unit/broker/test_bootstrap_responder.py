@@ -1,7 +1,5 @@
 """Tests for the responses of a node that has no cluster yet, on real sockets."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for the whole broker, from the wire to the disk, across restarts and with misbehaving clients."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.rig import BrokerRig, Peer, complete, id_of, lease, task, task_id

@@ -1,7 +1,5 @@
 """Tests for the local checks of ``tq doctor``, with real files and a clock that simulates the disk's speed."""
 
-from __future__ import annotations
-
 import datetime
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The complete wording of the broker's messages. Other tests check error codes, details and values."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

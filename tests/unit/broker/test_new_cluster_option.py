@@ -1,7 +1,5 @@
 """A generated configuration creates a cluster only after ``tq broker --new-cluster``, and only once."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Requests leave no reference cycles behind, because the broker rarely collects them."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

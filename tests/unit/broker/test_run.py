@@ -1,7 +1,5 @@
 """Tests for the broker process with real files, sockets and signals, and for its startup errors."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import os

@@ -1,7 +1,5 @@
 """A 32-bit process rejects everything that would write a broker's files."""
 
-from __future__ import annotations
-
 import os
 import sys
 

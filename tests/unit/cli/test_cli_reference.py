@@ -1,7 +1,5 @@
 """Tests that the CLI and configuration reference pages match the code."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the generated configuration reference."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that connection options reach the client, and that API keys are not exposed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

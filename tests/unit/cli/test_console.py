@@ -1,7 +1,5 @@
 """Tests for output with limited encodings and closed standard streams."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

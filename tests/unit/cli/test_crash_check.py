@@ -1,7 +1,5 @@
 """The advice of ``tq doctor`` about tasks that crash their workers."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

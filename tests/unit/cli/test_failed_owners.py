@@ -1,7 +1,5 @@
 """The advice of ``tq retry`` and ``tq explain`` for a step of a returned workflow."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

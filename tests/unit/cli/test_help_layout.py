@@ -1,7 +1,5 @@
 """The layout of ``--help``."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

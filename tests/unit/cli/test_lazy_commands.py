@@ -1,7 +1,5 @@
 """The program lists, suggests and completes commands without importing them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Snapshots of the command line's complete wording. Other tests check only values, commands and exit codes."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that every command escapes user-supplied text on a terminal, in a pipe, and in JSON and YAML."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for parsing and formatting durations and timestamps."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Names, messages and results cannot forge fields in a pipe or control a terminal."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that errors use the option names and values that the user typed."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.cli.fake import ID, FakeClient, run

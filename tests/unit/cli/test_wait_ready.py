@@ -1,7 +1,5 @@
 """Tests for waiting for a node that is copying the cluster's data."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.cli.base import CliEnv

@@ -1,7 +1,5 @@
 """The ``--workflow`` option and the note of ``tq cancel``, in cases that a real broker does not easily produce."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """Payloads in the format of the Celery transport."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test support: a scripted broker on the loopback interface, with one thread per connection."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

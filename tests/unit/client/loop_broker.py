@@ -1,7 +1,5 @@
 """Test support: a scripted broker in trio's event loop, so that a client can run in virtual time."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

@@ -3,8 +3,6 @@
 Each command is its own log entry. There are no long polls, and leases never expire.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Any

@@ -3,8 +3,6 @@
 By default, only instructions in tq count. An injected exception simulates one from another thread or a signal.
 """
 
-from __future__ import annotations
-
 import dis
 import gc
 import os

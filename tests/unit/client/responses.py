@@ -1,7 +1,5 @@
 """A fake broker's responses to common requests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.unit.client.fake_broker import reply_created

@@ -3,8 +3,6 @@
 The test decides what arrives and when.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

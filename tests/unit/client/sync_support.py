@@ -1,7 +1,5 @@
 """Sample tasks, virtual timeouts and thread assertions for tests of the blocking client."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

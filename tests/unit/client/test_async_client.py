@@ -1,7 +1,5 @@
 """``AsyncClient`` on trio and asyncio against a fake broker, and on trio in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -1,7 +1,5 @@
 """Blocking waits in a coroutine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import anyio

@@ -1,7 +1,5 @@
 """``SteadyClock`` follows real time, whatever the program does to its own clock."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq import portability

@@ -1,7 +1,5 @@
 """A running client stays with its cluster, and switches only to a cluster that has replaced it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any

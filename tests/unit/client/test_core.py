@@ -1,7 +1,5 @@
 """The client core against a scripted broker: sending, resending and giving up."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

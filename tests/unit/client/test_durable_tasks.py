@@ -1,7 +1,5 @@
 """Tests for listing durable tasks and resolving paused ones, with real workers on the in-memory broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

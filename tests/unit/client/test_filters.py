@@ -1,7 +1,5 @@
 """Conversion of filter keywords to the wire format."""
 
-from __future__ import annotations
-
 import datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Resetting registered objects in a forked child."""
 
-from __future__ import annotations
-
 import os
 import weakref
 

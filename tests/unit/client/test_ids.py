@@ -1,7 +1,5 @@
 """Task IDs are increasing UUIDv7 values, and are parsed from every supported form."""
 
-from __future__ import annotations
-
 import threading
 import uuid
 

@@ -1,7 +1,5 @@
 """The complete wording of the client's messages. Other tests check exception classes, details and values."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """What middleware can observe and change, in both clients."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -14,7 +12,7 @@ import pytest
 from tests.unit.client.fake_broker import FakeBroker, reply_created
 from tq import Client, ClientMiddleware, Submitted, TaskSpec
 from tq.client.async_client import AsyncClient
-from tq.client.effects import Operation, T
+from tq.client.effects import Operation
 from tq.client.middleware import MiddlewareChain
 from tq.errors import Backpressure, BatchRefused, Conflict, InvalidRequest, TqError, to_wire
 from tq.model.task_spec import parse
@@ -88,7 +86,7 @@ class Times(ClientMiddleware):
     def __init__(self) -> None:
         self.seen: list[Any] = []
 
-    def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
+    def around[T](self, verb: str, steps: Operation[T]) -> Operation[T]:
         self.seen.append(verb)
         try:
             result = yield from steps
@@ -179,7 +177,7 @@ def test_first_around_hook_is_outermost(both: Any) -> None:
         def __init__(self, name: str) -> None:
             self._name = name
 
-        def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
+        def around[T](self, verb: str, steps: Operation[T]) -> Operation[T]:
             log.append(f"{self._name} begins")
             result = yield from steps
             log.append(f"{self._name} ends")
@@ -204,7 +202,7 @@ def test_aborted_operation_gives_up_its_calls(both: Any) -> None:
         return None
 
     class BreaksOff(ClientMiddleware):
-        def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
+        def around[T](self, verb: str, steps: Operation[T]) -> Operation[T]:
             if verb == "submit":
                 if all_started.is_set():
                     broker.drop()
@@ -227,7 +225,7 @@ def test_aborted_operation_gives_up_its_calls(both: Any) -> None:
 
 def test_around_can_return_a_cached_result(both: Any) -> None:
     class Answered(ClientMiddleware):
-        def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
+        def around[T](self, verb: str, steps: Operation[T]) -> Operation[T]:
             steps.close()
             return "from a cache"  # type: ignore[return-value]
             yield
@@ -241,7 +239,7 @@ def test_cancelled_call_closes_its_around_hooks() -> None:
     log: list[str] = []
 
     class Ends(ClientMiddleware):
-        def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
+        def around[T](self, verb: str, steps: Operation[T]) -> Operation[T]:
             try:
                 return (yield from steps)
             finally:

@@ -1,7 +1,5 @@
 """Decoding of replies into records."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.client import decode, models

@@ -1,7 +1,5 @@
 """Tests for a client's move from a follower to the leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.client.rig import CoreRig

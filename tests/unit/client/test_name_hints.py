@@ -1,7 +1,5 @@
 """Hints for Celery's names change error messages and nothing else."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import pickle

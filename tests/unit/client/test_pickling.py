@@ -1,7 +1,5 @@
 """Records and errors can be pickled and copied, as process pools and test runners need. Connections cannot."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from collections.abc import Callable

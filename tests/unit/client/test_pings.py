@@ -1,7 +1,5 @@
 """A client with several addresses leaves a frozen node quickly, without adding much load to a busy or healthy one."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.client.rig import CoreRig

@@ -1,7 +1,5 @@
 """A client keeps a connection while a large message moves, and leaves it as quickly as ever when the message stops."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The wire format of a ``TaskSpec``, read back with the broker's parser."""
 
-from __future__ import annotations
-
 import datetime
 from fractions import Fraction
 from numbers import Integral

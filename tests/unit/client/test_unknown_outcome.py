@@ -1,7 +1,5 @@
 """Which rejections report that an earlier copy of their request may have been applied."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The client's methods against the real state machine, to check that both sides agree on every field."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from collections.abc import Iterator

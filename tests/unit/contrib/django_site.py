@@ -1,7 +1,5 @@
 """Configures Django for this process, with two SQLite databases and tq backends whose brokers do not exist."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A library's safety checks apply as soon as it is imported, in a program that never mentions ``tq.contrib``."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

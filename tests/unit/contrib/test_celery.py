@@ -1,7 +1,5 @@
 """The Celery-compatible API, used as Celery programs use it, on an in-memory broker."""
 
-from __future__ import annotations
-
 import copy
 import datetime
 import pickle

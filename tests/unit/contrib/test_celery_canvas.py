@@ -1,7 +1,5 @@
 """Celery's canvas behaves as Celery's documentation describes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

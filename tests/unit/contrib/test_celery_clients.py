@@ -1,7 +1,5 @@
 """Handling of the tq URLs in Celery's configuration."""
 
-from __future__ import annotations
-
 import pytest
 from celery import Celery
 from kombu.utils.url import maybe_sanitize_url

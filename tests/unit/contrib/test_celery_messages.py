@@ -1,7 +1,5 @@
 """Decoding of tasks sent through the Celery transport, from both well-formed and malformed messages."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from typing import Any

@@ -1,7 +1,5 @@
 """The lifespan and error responses, without a broker."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from typing import Any

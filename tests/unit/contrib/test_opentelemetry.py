@@ -1,7 +1,5 @@
 """The spans that the OpenTelemetry SDK records, on an in-memory broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

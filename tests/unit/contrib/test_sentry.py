@@ -1,7 +1,5 @@
 """Which errors are reported to Sentry. ``tests/integration/cluster/telemetry/test_sentry.py`` tests their delivery."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from functools import partial

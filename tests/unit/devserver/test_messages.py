@@ -1,7 +1,5 @@
 """The complete wording of the banner that ``tq dev`` prints at startup."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from syrupy.assertion import SnapshotAssertion

@@ -1,7 +1,5 @@
 """The addresses, commands and banner of ``tq dev``. The integration tests cover its real processes."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

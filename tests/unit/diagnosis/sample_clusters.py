@@ -1,7 +1,5 @@
 """Sample cluster states for tests of node diagnostics."""
 
-from __future__ import annotations
-
 from typing import Any
 
 GIB = 1 << 30

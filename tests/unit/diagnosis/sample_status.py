@@ -1,7 +1,5 @@
 """Sample nodes, queues and workers for tests of diagnostics."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

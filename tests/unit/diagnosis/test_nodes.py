@@ -1,7 +1,5 @@
 """Tests for node descriptions, node problems and the commands that fix them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for which conditions count as problems, and for their order."""
 
-from __future__ import annotations
-
 import shlex
 from typing import Any
 

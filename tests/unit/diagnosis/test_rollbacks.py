@@ -1,7 +1,5 @@
 """A saga that raises ``Fatal`` and is compensated completely is a business outcome, and not a problem."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The tables of rules and the code that applies them fit together, also in branches that no other test reaches."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

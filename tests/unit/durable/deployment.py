@@ -1,7 +1,5 @@
 """A deployment whose code a test can replace, and steps for replay tests."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import uuid

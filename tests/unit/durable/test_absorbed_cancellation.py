@@ -1,7 +1,5 @@
 """Every run sees the same outcome of a step whose function catches a cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

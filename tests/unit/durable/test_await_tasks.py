@@ -1,7 +1,5 @@
 """Durable sleeps and waits: they free the worker slot, and a replay submits nothing twice."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Iterator

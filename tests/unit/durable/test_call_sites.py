@@ -1,7 +1,5 @@
 """A pause reports the line of the held call, but not its arguments."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Cancelling by a unique key whose saga has released it and is still compensating."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of ``continue_as_new`` in tasks that run on the in-memory broker."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

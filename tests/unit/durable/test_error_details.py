@@ -1,7 +1,5 @@
 """Tests of the structure, classes and credentials of stored step errors. Real libraries have an integration test."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import subprocess

@@ -1,7 +1,5 @@
 """A fallback worker finishes the tasks that the current code cannot run, and takes no others."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

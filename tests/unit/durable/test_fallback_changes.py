@@ -1,7 +1,5 @@
 """Tasks finish through deploys that change signatures, names or queues, and `tq replay` fails until they have."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """A durable task stops retrying when every attempt would only replay a step's final error."""
 
-from __future__ import annotations
-
 import itertools
 from contextlib import suppress
 

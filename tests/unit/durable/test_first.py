@@ -1,7 +1,5 @@
 """``first`` returns the earliest candidate by log time, and every replay has the same winner."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any

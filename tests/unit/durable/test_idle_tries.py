@@ -1,7 +1,5 @@
 """The automatic tries of paused tasks make way for other tasks, and slow replays still recover."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A wait for a prepared call joins the child that the previous wait has left running, and otherwise submits again."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

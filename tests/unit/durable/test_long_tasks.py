@@ -1,7 +1,5 @@
 """Tests of the life of a long task: what outlasts continue-as-new, the history's size, and retiring a patch."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import threading

@@ -1,7 +1,5 @@
 """Every form of timeout around a durable wait prevents a suspension, fires, and is expired at once by a replay."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import weakref

@@ -1,7 +1,5 @@
 """Mistakes that silently skip work produce a warning that names the step."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from contextlib import suppress

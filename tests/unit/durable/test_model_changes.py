@@ -1,7 +1,5 @@
 """The deploy guide's table of changes to a class whose instances are passed to steps and child tasks."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 from uuid import UUID, uuid4

@@ -1,7 +1,5 @@
 """``now`` and ``anow``, and event loops that run for ten virtual years."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

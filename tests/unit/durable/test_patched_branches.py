@@ -1,7 +1,5 @@
 """``patched`` in concurrent branches is true for a new task, and false for one that had passed the call."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """``pause_on``: a saga charges, sleeps, and wakes during a bad deploy that is fixed later."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

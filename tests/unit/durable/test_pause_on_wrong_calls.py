@@ -1,7 +1,5 @@
 """``pause_on=TypeError`` matches the errors with which tq rejects a wrong call."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from types import SimpleNamespace
 from typing import Any

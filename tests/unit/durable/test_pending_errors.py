@@ -1,7 +1,5 @@
 """A step call makes the errors that its branch has seen final, and does not examine the errors of other branches."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

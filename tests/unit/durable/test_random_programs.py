@@ -1,7 +1,5 @@
 """Random durable programs survive crashes and careless deployments. See ``random_programs/checks.py``."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 

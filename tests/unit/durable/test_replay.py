@@ -1,7 +1,5 @@
 """Replay after deploys, races, timeouts and failures, under ``@app.task`` and ``@app.durable_task``."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools

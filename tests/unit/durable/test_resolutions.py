@@ -1,7 +1,5 @@
 """Each resolution of a pause works with each kind of operation, or is visibly not applied."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

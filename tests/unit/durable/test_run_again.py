@@ -1,7 +1,5 @@
 """Rerunning a task from a step: earlier steps are neither repeated nor lost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

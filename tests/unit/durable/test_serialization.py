@@ -1,7 +1,5 @@
 """Tests of the errors that a durable task receives from its steps, on the first run and on replay."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Sequence
 from typing import Any, Self

@@ -1,7 +1,5 @@
 """A durable sleep survives deploys, and a forgotten ``await`` does not skip it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 from typing import Any

@@ -1,7 +1,5 @@
 """Steps: a recorded step is not repeated, however the run that recorded it ended."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The identity of a step call, and deploys that change it."""
 
-from __future__ import annotations
-
 import functools
 
 import pytest

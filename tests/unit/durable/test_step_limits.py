@@ -1,7 +1,5 @@
 """Named limits on steps."""
 
-from __future__ import annotations
-
 import asyncio
 
 import anyio

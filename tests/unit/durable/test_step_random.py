@@ -10,8 +10,6 @@ blocks and concurrent branches. The branches interleave differently in each run.
 - all of this also holds when the task is rerun from one of its steps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import uuid

@@ -1,7 +1,5 @@
 """Tests for the ``retry`` and ``timeout`` options of ``step``."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

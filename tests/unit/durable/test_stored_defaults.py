@@ -1,7 +1,5 @@
 """A deploy that changes the default of a field that a stored result omits pauses the task."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, make_dataclass
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """A durable task holds new submissions during its replay, and replays the recorded ones without pausing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any

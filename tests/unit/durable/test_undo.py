@@ -1,7 +1,5 @@
 """Compensation: a task's steps are undone if it does not complete."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

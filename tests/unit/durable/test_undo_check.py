@@ -1,7 +1,5 @@
 """A dry run reports the registered compensations that new code cannot run."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

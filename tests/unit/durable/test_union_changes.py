@@ -1,7 +1,5 @@
 """A step's calls keep their identity when a deploy changes the members of a union."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import operator

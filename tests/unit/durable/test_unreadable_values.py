@@ -1,7 +1,5 @@
 """A value that a worker cannot decode pauses the task. It is neither lost nor raised in the function."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What operators see of a durable task: failing steps, children with compensations, and calls that replays repeat."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

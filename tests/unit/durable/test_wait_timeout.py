@@ -1,7 +1,5 @@
 """A timeout that has failed an attempt does not fail every retry."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

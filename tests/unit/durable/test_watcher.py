@@ -1,7 +1,5 @@
 """Durable waits end in the order of their log times, outlast outages, and release their slots."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress

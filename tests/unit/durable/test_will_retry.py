@@ -1,7 +1,5 @@
 """``will_retry`` is binding, includes a step's tries, and has the same answer in a replay."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

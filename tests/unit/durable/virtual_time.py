@@ -1,7 +1,5 @@
 """Test support: event loops that skip all waiting, and detect a run that hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from collections.abc import Awaitable, Callable, Coroutine

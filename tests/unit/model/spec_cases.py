@@ -1,7 +1,5 @@
 """Task specs with invalid options."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq import limits

@@ -1,7 +1,5 @@
 """The decoders accept exactly tq's subset of CBOR, and raise ValueError for everything else."""
 
-from __future__ import annotations
-
 import math
 import os
 import struct

@@ -1,7 +1,5 @@
 """Run times of schedules, especially around daylight saving time changes."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo

@@ -1,7 +1,5 @@
 """The task that the broker builds from a hook's template."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """The complete wording of errors in task specs, cron expressions and rates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

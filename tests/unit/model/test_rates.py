@@ -1,7 +1,5 @@
 """Parsing and evaluation of rate limits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

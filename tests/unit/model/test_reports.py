@@ -1,7 +1,5 @@
 """The bodies and responses of reports keep their wire form, which the log and the store contain."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

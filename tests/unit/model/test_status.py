@@ -1,7 +1,5 @@
 """The status types declare the same fields as the records from which brokers build them."""
 
-from __future__ import annotations
-
 import attrs
 import pytest
 

@@ -1,7 +1,5 @@
 """A task option is defined in several places. These tests report the places that lack it."""
 
-from __future__ import annotations
-
 import re
 
 import attrs

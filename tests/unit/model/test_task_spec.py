@@ -1,7 +1,5 @@
 """Task specs survive a round trip, and errors name the invalid field."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import struct

@@ -1,7 +1,5 @@
 """The advice for an untrusted certificate depends on where the trusted CAs came from."""
 
-from __future__ import annotations
-
 import ssl
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the order in which a client tries addresses."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The caching resolver, with a fake DNS server."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from typing import Any

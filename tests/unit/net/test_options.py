@@ -1,7 +1,5 @@
 """Tests that connection options are validated before anything is sent."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

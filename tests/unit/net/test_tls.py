@@ -1,7 +1,5 @@
 """Tests for clients and workers over TLS on real sockets, including the error for each misconfiguration."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import subprocess

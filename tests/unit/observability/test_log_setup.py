@@ -1,7 +1,5 @@
 """The log as another process reads it from standard error."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Prometheus metrics of a broker on a simulated disk and clock, and their list in docs/reference/configuration.md."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

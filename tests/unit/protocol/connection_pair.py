@@ -1,7 +1,5 @@
 """Both sides of a connection, joined in memory."""
 
-from __future__ import annotations
-
 from tq.protocol import messages as m
 from tq.protocol.connection import (
     BrokerConnection,

@@ -1,7 +1,5 @@
 """A cached field check skips only a value that is identical to a valid one."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.errors import ProtocolError

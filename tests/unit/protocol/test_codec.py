@@ -1,7 +1,5 @@
 """Tests for encoding, decoding and validating every message."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the connection state machine, with both sides joined in memory."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.protocol.cases import UNKNOWN_REQUEST_TYPE

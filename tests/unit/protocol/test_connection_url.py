@@ -1,7 +1,5 @@
 """The syntax of connection URLs."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.errors import InvalidRequest

@@ -5,8 +5,6 @@ by either PROTOCOL or the error code and request ID of the rejection. The bytes 
 each new finding, and never change existing files.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

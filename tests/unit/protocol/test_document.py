@@ -1,7 +1,5 @@
 """Tests that the examples, layouts, codes, options and limits in docs/internals/protocol.md match the code."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

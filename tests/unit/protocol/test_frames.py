@@ -1,7 +1,5 @@
 """Tests that framing is independent of chunking, and that lengths are checked before allocation."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

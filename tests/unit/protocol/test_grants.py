@@ -1,7 +1,5 @@
 """Grants from older and newer brokers decode to the same records."""
 
-from __future__ import annotations
-
 from tq.protocol.grants import InputsPage, StepLogPage, decode_grants
 
 REQUIRED = [b"spec", 2, 1, 4096, 30_000, 500, 9_000]

@@ -1,7 +1,5 @@
 """The wording of the errors for invalid frames and broker addresses."""
 
-from __future__ import annotations
-
 import pytest
 from syrupy.assertion import SnapshotAssertion
 

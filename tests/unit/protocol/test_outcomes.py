@@ -1,7 +1,5 @@
 """The body of a failure keeps its wire form, and decodes whatever its length."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.protocol.outcomes import FailureBody

@@ -1,7 +1,5 @@
 """Helpers for running a Raft node on a simulated disk."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pysyncobj.node import Node as Member

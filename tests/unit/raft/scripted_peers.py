@@ -1,7 +1,5 @@
 """A harness in which the test plays the peers of one real Raft node."""
 
-from __future__ import annotations
-
 from typing import Any, TypeVar
 
 from tq.raft import messages

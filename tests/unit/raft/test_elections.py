@@ -1,7 +1,5 @@
 """Tests for elections, with scripted voters: durable votes, vote counting, PreVote and leader stickiness."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.raft.scripted_peers import ScriptedPeers, ack, append

@@ -1,7 +1,5 @@
 """Tests for a follower, with a scripted leader: syncing, truncation, the commit index, rejections and terms."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.raft.scripted_peers import ScriptedPeers, ack, append, make_entries, reject

@@ -1,7 +1,5 @@
 """Tests for a leader, with scripted followers: commit rules, stale replies, retransmission, flow control and reads."""
 
-from __future__ import annotations
-
 import pytest
 from pysyncobj import SyncObj
 

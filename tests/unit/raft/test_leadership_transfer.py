@@ -1,7 +1,5 @@
 """Tests that leadership transfer loses no entries and leaves no proposal pending."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster.group import SimGroup

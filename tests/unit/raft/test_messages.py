@@ -1,7 +1,5 @@
 """Tests for encoding and validating Raft messages."""
 
-from __future__ import annotations
-
 import cbor2
 import pytest
 from hypothesis import given

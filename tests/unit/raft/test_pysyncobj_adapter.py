@@ -1,7 +1,5 @@
 """Tests that the installed PySyncObj is the audited version, and that the adapter meets its expectations."""
 
-from __future__ import annotations
-
 import hashlib
 import pickle
 from importlib.metadata import version

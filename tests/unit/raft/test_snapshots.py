@@ -1,7 +1,5 @@
 """Tests for sending, receiving and atomically installing snapshots."""
 
-from __future__ import annotations
-
 import errno
 import re
 

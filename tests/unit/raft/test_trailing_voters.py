@@ -1,7 +1,5 @@
 """Tests for the batches that the leader sends to the voters that the quorum does not need."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.raft.scripted_peers import ScriptedPeers, ack, reject

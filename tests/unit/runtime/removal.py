@@ -1,7 +1,5 @@
 """Lets a test see what tq does after a private interface has changed."""
 
-from __future__ import annotations
-
 import pytest
 
 

@@ -1,7 +1,5 @@
 """A capability is probed once, and a failed probe is reported with its reason."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import pkgutil

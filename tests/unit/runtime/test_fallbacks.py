@@ -1,7 +1,5 @@
 """Tasks keep working without each capability. ``test_loop_timers.py`` covers those that concern timeouts."""
 
-from __future__ import annotations
-
 import anyio
 import pytest
 import structlog

@@ -1,7 +1,5 @@
 """The private interfaces of CPython and asyncio behave as ``tq.runtime`` expects. Workers do not probe them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import logging

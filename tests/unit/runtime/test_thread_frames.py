@@ -1,7 +1,5 @@
 """Inspecting the stacks of other threads while the garbage collector is due."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Trio's scheduling order is repeatable, and trio still runs if tq cannot arrange that."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, nullcontext
 
 import pytest

@@ -1,7 +1,5 @@
 """``JsonCodec``: calls and results become JSON, bytes pass through, and errors name the argument."""
 
-from __future__ import annotations
-
 import gc
 import json
 import weakref

@@ -1,7 +1,5 @@
 """Formatting of locations, values and types in serialization errors."""
 
-from __future__ import annotations
-
 from tests.unit.app.shapes import Item
 from tq.serialization.error_text import format_location, json_type_name, short_repr, type_name, with_article
 

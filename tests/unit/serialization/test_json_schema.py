@@ -1,7 +1,5 @@
 """The JSON Schemas from which promise forms are rendered."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 from dataclasses import dataclass, field

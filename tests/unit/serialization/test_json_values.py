@@ -1,7 +1,5 @@
 """Untyped values are accepted only if JSON preserves them. Problems are reported with their location."""
 
-from __future__ import annotations
-
 import enum
 import json
 import math

@@ -1,7 +1,5 @@
 """A model's generated defaults are stored, and values that were stored without them keep their keys."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """A ``Decimal`` argument is read from the digits of a JSON number."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from decimal import Decimal as D
 from typing import Any

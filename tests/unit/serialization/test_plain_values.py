@@ -1,7 +1,5 @@
 """Plain JSON skips conversion, without accepting anything that conversion would reject."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from http import HTTPMethod

@@ -1,7 +1,5 @@
 """Compared payloads sort exactly those sets of a model whose order depends on the hash seed."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, date, datetime, time
 from ipaddress import IPv4Address, IPv6Address

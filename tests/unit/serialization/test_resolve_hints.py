@@ -1,7 +1,5 @@
 """Type hints are resolved lazily and independently of each other."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Differences between a value and its deserialized copy are reported with their location."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """A typed value arrives unchanged or is rejected at submission with its location. Incoming data is never coerced."""
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import json

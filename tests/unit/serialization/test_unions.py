@@ -1,7 +1,5 @@
 """How union members are distinguished. ``test_types.py`` has more cases."""
 
-from __future__ import annotations
-
 import dataclasses
 import typing
 import uuid

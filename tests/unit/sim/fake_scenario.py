@@ -1,7 +1,5 @@
 """A finished scenario with only the attributes that ``Tally`` counts."""
 
-from __future__ import annotations
-
 from collections import Counter
 from types import SimpleNamespace
 from typing import Any

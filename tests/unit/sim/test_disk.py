@@ -2,8 +2,6 @@
 tests/integration/conformance.
 """
 
-from __future__ import annotations
-
 import errno
 
 import pytest

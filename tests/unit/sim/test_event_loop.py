@@ -1,7 +1,5 @@
 """The event loop jumps exactly to each event, and time does not advance while an event is processed."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.sim.checkers.violation import InvariantViolation

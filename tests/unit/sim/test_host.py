@@ -1,7 +1,5 @@
 """A simulated process's timers end with that process."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.sim.cluster import SimCluster

@@ -1,7 +1,5 @@
 """The list model accepts correct pages, and rejects pages that differ in one task."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """``SyncedEntries`` reports exactly the entries that would survive a power loss."""
 
-from __future__ import annotations
-
 from tests.unit.raft.rig import content, open_test_journal
 from tq.raft.commit_queue import Entry
 from tq.raft.log.journal import Journal

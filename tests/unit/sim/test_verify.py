@@ -1,7 +1,5 @@
 """``verify`` counts the runs, stops at a violation, and reports how to reproduce it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Actors behave as real clients do."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.rig import BrokerRig, Peer

@@ -1,7 +1,5 @@
 """A test driver for a state machine on an in-memory store. Compare ``digest()`` values to detect writes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.simulation.statemachine.model_formats import lowest_format

@@ -1,7 +1,5 @@
 """Runs bulk operations on a test driver."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.unit.statemachine.driver import Driver

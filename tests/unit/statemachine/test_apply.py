@@ -1,7 +1,5 @@
 """Applying entries: log time, restarts, and the visibility of earlier commands in the same entry."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.statemachine.driver import SESSION, START_MS, Driver, id_of

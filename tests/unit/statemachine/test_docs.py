@@ -1,7 +1,5 @@
 """docs/reference/lifecycle.md agrees with the state machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

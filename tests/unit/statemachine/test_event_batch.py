@@ -1,7 +1,5 @@
 """The compact list of the events that one log entry causes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.statemachine.event_batch import EventBatch, EventRow

@@ -1,7 +1,5 @@
 """Entry formats: replaying old logs, the format that each command needs, and rejecting newer formats."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of completion hooks in the state machine: declarations, triggers and retention."""
 
-from __future__ import annotations
-
 import json
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """The replicated key-value store."""
 
-from __future__ import annotations
-
 from tests.unit.statemachine.driver import Driver
 from tq.statemachine import commands as c
 from tq.statemachine.commands import KeyValueAction

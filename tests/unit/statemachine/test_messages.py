@@ -1,7 +1,5 @@
 """The wording of explanations, rejections and stored errors."""
 
-from __future__ import annotations
-
 import hashlib
 from string import Formatter
 from typing import Any

@@ -1,7 +1,5 @@
 """Notices about tasks that end without a worker's verdict."""
 
-from __future__ import annotations
-
 from uuid import NAMESPACE_OID, UUID, uuid5
 
 import pytest

@@ -1,7 +1,5 @@
 """What the state machine stores for failing tasks, and how new arguments and a bulk retry change them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Salvage of a state that uses most features, after the loss of each row in turn."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.statemachine.driver import SESSION, Driver, id_of

@@ -1,7 +1,5 @@
 """Tests that large rows make slices of work shorter, and that the work is still completed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The write buffer gives the same results as the transaction behind it, with fewer calls."""
 
-from __future__ import annotations
-
 import random
 from contextlib import closing
 from pathlib import Path

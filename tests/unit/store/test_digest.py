@@ -1,7 +1,5 @@
 """Tests for the state digest."""
 
-from __future__ import annotations
-
 from tq.store.digest import is_replicated_row, state_digest
 from tq.store.memory import MemoryStore
 from tq.store.store import APPLIED_INDEX, STORE_FORMAT_KEY

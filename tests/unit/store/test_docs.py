@@ -1,7 +1,5 @@
 """Tests that the limits in docs/internals/raft.md match the code and that keys.py documents every table."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

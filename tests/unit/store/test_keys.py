@@ -1,7 +1,5 @@
 """Tests that keys sort like the values they encode and never collide."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

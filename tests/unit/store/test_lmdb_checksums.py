@@ -1,7 +1,5 @@
 """Row checksums: a corrupt row is never returned, never hides another row, and is never copied."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable

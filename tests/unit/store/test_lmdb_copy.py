@@ -1,7 +1,5 @@
 """Tests for copying a live store from another thread. See also tests/integration/conformance."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -1,7 +1,5 @@
 """Tests for installing a received state, including crashes and invalid files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import blake2b

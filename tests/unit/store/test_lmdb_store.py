@@ -1,7 +1,5 @@
 """Tests for LMDB-specific map, file and disk failures. See also tests/integration/conformance."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

@@ -1,7 +1,5 @@
 """Tests for the in-memory store's fault injection and simulated power loss."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

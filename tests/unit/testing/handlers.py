@@ -1,7 +1,5 @@
 """Handlers for the tests of ``tq.testing``. Each one records its calls in a ``CallLog``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import trio

@@ -1,7 +1,5 @@
 """The async client of a simulation, on trio and on asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Handlers on asyncio with the virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

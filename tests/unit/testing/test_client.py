@@ -1,13 +1,11 @@
 """The blocking client of a simulation: its operations, and waits that advance virtual time."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 
 from tests.unit.testing.handlers import CallLog, create_handlers
 from tq import BrokerUnavailable, ClientMiddleware, Conflict, NotFound, Retry, StaleFence, TaskSpec, WaitTimeout
-from tq.client.effects import Operation, T
+from tq.client.effects import Operation
 from tq.testing import MemoryBroker, cluster, memory_broker
 from tq.testing.history import HistoryRecorder
 
@@ -160,7 +158,7 @@ def test_additional_client_applies_middleware() -> None:
             verbs.append("before")
             return spec
 
-        def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
+        def around[T](self, verb: str, steps: Operation[T]) -> Operation[T]:
             verbs.append(verb)
             return (yield from steps)
 

@@ -1,7 +1,5 @@
 """Simulated clusters: fault injection, the guarantees that survive it, and the detection of violations."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.testing.handlers import CallLog, create_handlers

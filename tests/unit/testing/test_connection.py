@@ -1,7 +1,5 @@
 """The client end of a simulated connection, and ``ReconnectingConnection``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

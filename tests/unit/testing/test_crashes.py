@@ -1,7 +1,5 @@
 """The tasks that ``crash_at_each_step`` accepts, and the problems that it detects."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

@@ -4,8 +4,6 @@ The checkers in ``tq/sim/checkers`` verify all of tq's guarantees, so a feature 
 correct test. Each scenario therefore asserts only that its feature was exercised.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import timedelta

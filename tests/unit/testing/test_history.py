@@ -1,7 +1,5 @@
 """The recorded history of clients and handlers, and the detection of each kind of violation in it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import attrs

@@ -1,7 +1,5 @@
 """``memory_broker`` and ``inline``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The complete wording of the errors of ``tq.testing``. Other tests check only exception classes and values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """The pytest plugin."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

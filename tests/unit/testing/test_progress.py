@@ -1,7 +1,5 @@
 """Progress reports and checkpoints in a simulation."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for replaying an exported step history against changed code."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Behaviour that memory brokers and clusters share: time, idleness, seeds and threads."""
 
-from __future__ import annotations
-
 import threading
 from datetime import UTC, datetime, timedelta
 

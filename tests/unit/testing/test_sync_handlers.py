@@ -1,7 +1,5 @@
 """``def`` handlers, which run on the stack of the thread that drives the simulation."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Threads that share a simulation: those of a test, of a handler, and of a coroutine's ``to_thread``."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable

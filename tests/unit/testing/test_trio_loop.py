@@ -1,7 +1,5 @@
 """Handlers on trio with the virtual clock."""
 
-from __future__ import annotations
-
 import random
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """Simulated workers: running tasks, and being killed, frozen or stopped."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Atomic file replacement preserves ownership and permissions."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

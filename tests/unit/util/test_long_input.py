@@ -1,7 +1,5 @@
 """Parsing and masking take linear time, whatever the text."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

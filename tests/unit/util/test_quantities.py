@@ -1,7 +1,5 @@
 """Formatting of counts and sizes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.util.quantities import format_bytes, pluralize

@@ -1,7 +1,5 @@
 """Reads allocate only the bytes that arrived."""
 
-from __future__ import annotations
-
 import socket
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """Partly received messages stay within the budget, and no sender waits forever."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import attrs

@@ -1,7 +1,5 @@
 """Detection and masking of secrets."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.auth import api_keys, logins

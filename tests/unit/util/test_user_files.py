@@ -1,7 +1,5 @@
 """Files in the encodings that editors and Windows tools produce."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Limits on connections that send no request, tested with a manually advanced event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """Host and origin checks, with the headers that browsers and proxies send."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.errors import PermissionDenied, WrongHost

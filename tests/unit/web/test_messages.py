@@ -1,7 +1,5 @@
 """The exact wording of the HTTP API's errors and of the web UI's suggestions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The client address that trusted proxies report."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.web.proxies import TrustedProxies

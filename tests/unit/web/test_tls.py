@@ -1,7 +1,5 @@
 """Loading and reloading the TLS certificate of ``tq web``."""
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

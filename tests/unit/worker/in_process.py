@@ -1,7 +1,5 @@
 """A complete worker and a broker in the test's process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Helpers that create attempts for executor tests, and record their outcomes."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -3,8 +3,6 @@
 Steps are declared inside their handlers, so that the other children do not spend time on importing the replay engine.
 """
 
-from __future__ import annotations
-
 import ctypes
 import locale
 import os

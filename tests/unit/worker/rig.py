@@ -1,7 +1,5 @@
 """A ``WorkerCore`` with a virtual clock, for tests that play the broker and the executors."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, TypeVar
 

@@ -1,7 +1,5 @@
 """What an attempt tells the broker about its named limits, given what its grant has paid for."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.app.steps_rig import TASK_ID, DurableTaskRig

@@ -1,7 +1,5 @@
 """The worker core's treatment of handlers that outlast a drain."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import attrs

@@ -1,7 +1,5 @@
 """A child process applies its worker's connection options to the app."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``Context`` and ``current()``."""
 
-from __future__ import annotations
-
 import threading
 from fractions import Fraction
 

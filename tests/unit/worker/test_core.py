@@ -1,7 +1,5 @@
 """The worker core's decisions. The tests play the broker, the clock and the executors."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

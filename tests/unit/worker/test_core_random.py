@@ -1,7 +1,5 @@
 """The worker core's invariants under random faults, against a minimal model of a broker."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

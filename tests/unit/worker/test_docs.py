@@ -1,7 +1,5 @@
 """Load the example modules in the pages about workers, and run their tasks."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 import sys

@@ -1,7 +1,5 @@
 """The driver's ticks and connections, with a fake core and a fake broker."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The handler registry, and loading it from a module."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

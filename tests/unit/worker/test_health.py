@@ -1,7 +1,5 @@
 """A worker that cannot work claims nothing and reports that, and nothing leaks from one task to the next."""
 
-from __future__ import annotations
-
 import contextvars
 import gc
 import os

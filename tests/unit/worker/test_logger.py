@@ -1,7 +1,5 @@
 """The worker's own log."""
 
-from __future__ import annotations
-
 import structlog
 
 from tq.attempt.logger import get_log, pinned_logger

@@ -1,7 +1,5 @@
 """The complete wording of the worker's errors. Other tests check only exception classes, values and option names."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Worker middleware: the order of layers, and the effect of their exceptions."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for a worker's move from a follower to the leader."""
 
-from __future__ import annotations
-
 from tests.unit.worker.rig import CoreRig, create_grant
 from tq.protocol import messages as m
 from tq.protocol.outcomes import build_completion

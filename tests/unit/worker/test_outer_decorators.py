@@ -1,7 +1,5 @@
 """A worker does not start if a decorator above a task or step cannot do its work."""
 
-from __future__ import annotations
-
 import functools
 import sys
 from contextlib import nullcontext

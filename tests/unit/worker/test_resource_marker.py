@@ -1,7 +1,5 @@
 """How handlers request resources."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

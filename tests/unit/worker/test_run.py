@@ -1,7 +1,5 @@
 """The options of ``tq worker``."""
 
-from __future__ import annotations
-
 import os
 
 import attrs

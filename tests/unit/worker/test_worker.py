@@ -1,7 +1,5 @@
 """A complete worker in this process, with real signals, against the real state machine behind a socket."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

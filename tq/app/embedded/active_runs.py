@@ -1,7 +1,5 @@
 """The embedded apps of this process, and how a blocking caller opens and ends their runs."""
 
-from __future__ import annotations
-
 import weakref
 from contextlib import ExitStack
 from typing import Final

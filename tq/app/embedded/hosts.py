@@ -3,8 +3,6 @@
 A guess may choose a message or the length of a drain, but never whether tasks run.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -3,8 +3,6 @@
 ``TQ_BROKERS`` would not do, because it also redirects other apps, and the environment belongs to the host.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -1,10 +1,8 @@
 """The types that embedded mode shares with apps and web servers."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar
+from typing import Any, Protocol
 
 from tq.app.task import AsyncTask, Task
 from tq.calls.definition import Definition
@@ -13,12 +11,7 @@ from tq.calls.interfaces import ClientMethod
 from tq.client.sync_client import Client
 from tq.net.options import Pins
 from tq.worker.handlers import Handlers
-
-if TYPE_CHECKING:
-    from tq.diagnosis.findings import Problem
-
-P = ParamSpec("P")
-R = TypeVar("R")
+lazy from tq.diagnosis.findings import Problem
 
 # Each framework has its own types for the arguments, so narrower ones would reject some of their applications.
 type WsgiApplication = Callable[[Any, Any], Iterable[bytes]]
@@ -53,7 +46,7 @@ class EmbeddableApp(Protocol):
     def definitions(self) -> Mapping[str, Definition]: ...
     @property
     def handlers(self) -> Handlers: ...
-    async def acall(self, method: ClientMethod[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    async def acall[**P, R](self, method: ClientMethod[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
     def close(self) -> None: ...
     def _import_for_embedding(self) -> str | None: ...
     def _has_own_outbox(self) -> bool: ...

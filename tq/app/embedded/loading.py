@@ -1,7 +1,5 @@
 """Prepares an app that is already imported for an embedded worker and its child processes."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

@@ -1,7 +1,5 @@
 """The findings of ``tq doctor`` in an embedded application: ``Embedded.problems`` and their log."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading
@@ -20,6 +18,9 @@ from tq.system import RealClock
 from tq.util.queue_directory import PROBLEMS_LOCK, FileLock, QueueDirectory
 from tq.util.redact import mask_secrets
 from tq.util.suggested_commands import address_command, address_commands
+lazy from tq.diagnosis.findings import format_fix
+lazy from tq.diagnosis.news import ProblemNews
+lazy from tq.observability.log_format import escape_entry
 
 
 def find_problems(app: EmbeddableApp) -> list[Problem]:
@@ -108,10 +109,6 @@ class ProblemWatch:
     def _run(self) -> None:
         if self._closed.wait(FIRST_CHECK_S):  # A short script does not need the following modules.
             return
-        from tq.diagnosis.findings import format_fix
-        from tq.diagnosis.inspection import Inspection
-        from tq.diagnosis.news import ProblemNews
-        from tq.observability.log_format import escape_entry
 
         log = logging.getLogger("tq.problems")  # The host's `dictConfig` would disable a logger from import time.
         news, address = ProblemNews(), EMBEDDED + self._directory.root

@@ -1,7 +1,5 @@
 """Detects that an embedded queue has lost its last worker while the host is still running (``unserved_queues.py``)."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Final, Self

@@ -1,7 +1,5 @@
 """The tasks that a results file has in the queue. Their outcomes are stored in the file before they are reported."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@ contain that code, and therefore does not suffice to test guesses at a weak secr
 Values are only read: no property, serializer or constructor is called.
 """
 
-from __future__ import annotations
-
 import ast
 import enum
 import inspect
@@ -35,7 +33,7 @@ from tq.util.credential_fields import has_credential
 DEPTH_MAX: Final = 50
 _PRINTABLE: Final = (Number, type(None), PurePath, date, time, timedelta, UUID, range)
 _MAPPINGS: Final = (dict, MappingProxyType, ChainMap, UserDict, frozendict)
-_MISSING: Final = object()
+_MISSING = sentinel("_MISSING")
 _CREDENTIAL_SYNTAX: Final = re.compile(r"""[:=]|['"],|tql?_""")  # A header, a URL, a parameter, a pair or tq's own key.
 _SAMPLE_KEY: Final = "Ab1" * 8  # It counts as a credential even under an ambiguous name, such as `token`.
 

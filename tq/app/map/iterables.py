@@ -3,8 +3,6 @@
 A cursor can be read only once, and may be bound to its thread. Its length and attributes are only hints.
 """
 
-from __future__ import annotations
-
 from collections.abc import (
     AsyncIterable,
     AsyncIterator,
@@ -17,13 +15,13 @@ from collections.abc import (
     ValuesView,
 )
 from itertools import chain
-from typing import Any, Final, NoReturn
+from typing import Any, NoReturn
 
 from tq.app.map.inputs import Arguments
 from tq.calls.effects import Effect, Effects
 from tq.errors import InvalidRequest
 
-_END: Final = object()
+_END = sentinel("_END")
 
 
 class Inputs:

@@ -4,8 +4,6 @@ The map's own thread cannot do that, because a generator of inputs may block it 
 inputs in another thread instead would break the cursors that are bound to theirs.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

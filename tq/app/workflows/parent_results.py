@@ -5,8 +5,6 @@ A group's results become a list, or whichever collection type is declared. A par
 loop over such an iterable starts from the beginning, as it would with a list.
 """
 
-from __future__ import annotations
-
 from collections import abc
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ or another declared collection (see ``serialization/list_types``). A failed task
 declared type allows that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

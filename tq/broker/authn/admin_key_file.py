@@ -4,8 +4,6 @@ The file is read again whenever a client presents a key that is not in the repli
 it at any time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import structlog

@@ -1,7 +1,5 @@
 """Warnings about API keys: keys in use that expire soon, and brokers that accept clients without a key."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq import limits

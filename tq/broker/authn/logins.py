@@ -1,7 +1,5 @@
 """Creates, verifies and ends login tokens (``tq/auth/logins.py``). Any node of the cluster accepts them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ The worker chooses a task's waits and delegates and a group's members, so those 
 that is a hash of the parent's ID (``tq/model/child_ids.py``).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.auth.permissions import Permission

@@ -5,8 +5,6 @@ from a request before it is proposed, and insert "not found" results for them in
 where they are built: in ``handlers/reads.py``, ``handlers/admin.py`` and ``replica/events.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from hashlib import sha256
@@ -20,7 +18,7 @@ from tq.model import task_spec
 from tq.model.enums import FAIL, FOLLOW, LIMITED, PROMISE_KEY_HEADER, WAIT
 from tq.model.positions import ITEM_ID
 from tq.model.reports import SETTLED_MARK, FailureBody, FollowBody, LimitedBody, WaitBody, stale_status
-from tq.model.views import AttemptError, ViewT
+from tq.model.views import AttemptError, TaskView
 from tq.protocol.access import restricted_names
 from tq.statemachine import stored_text
 from tq.statemachine.schedules.schedule_spec import NO_ID
@@ -102,7 +100,7 @@ def check_task(txn: ReadTxn, requester: Requester, id: bytes) -> None:
         raise _hidden_or_purged(txn, requester, id)
 
 
-def redact_task(txn: ReadTxn, requester: Requester, task: ViewT) -> ViewT:
+def redact_task[ViewT: TaskView](txn: ReadTxn, requester: Requester, task: ViewT) -> ViewT:
     """Remove the IDs of hidden groups, dependencies and parents from a task view, in place, and return the view."""
     if requester.principal.queues.is_unrestricted:
         return task

@@ -8,8 +8,6 @@ A tombstone from before log format 6 does not record its queue. Its task therefo
 hash matches a task in the request, which proves that it was in the same queue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache
 from typing import Any

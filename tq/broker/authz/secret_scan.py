@@ -5,8 +5,6 @@ is written. Text that workers report about an attempt or about themselves is mas
 lost. Payloads and results belong to the user and are not scanned. ``util/redact.py`` defines what a secret looks like.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from functools import cache

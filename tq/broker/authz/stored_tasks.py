@@ -1,7 +1,5 @@
 """Keeps the tasks that a restricted API key stores for later submission, such as a schedule's, in its own queues."""
 
-from __future__ import annotations
-
 from tq.broker.authz.queue_filter import check_new_id, check_queues
 from tq.broker.authz.scoped_ids import is_hidden_id
 from tq.broker.core.requester import Requester

@@ -11,8 +11,6 @@
   announces its address.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

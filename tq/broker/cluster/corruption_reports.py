@@ -5,8 +5,6 @@ Followers forward the report, because a quarantined node may not have the leader
 ``leader/node_repair.py`` describes the repair.
 """
 
-from __future__ import annotations
-
 from typing import Final, Self
 
 import attrs

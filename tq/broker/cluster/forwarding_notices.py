@@ -7,8 +7,6 @@ keeps using its follower.
 A client that stays, for example because it cannot reach the leader, is notified again at doubling intervals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

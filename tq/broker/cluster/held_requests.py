@@ -5,8 +5,6 @@ request that still finds no leader is held again with its original deadline, and
 arrived. The number and total size of held requests are limited. Beyond those limits, requests are rejected immediately.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final

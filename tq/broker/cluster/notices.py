@@ -3,8 +3,6 @@
 A notice is encoded as a response to a status query that was never sent, so older versions ignore it.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Any, Final
 

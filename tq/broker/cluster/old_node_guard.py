@@ -13,8 +13,6 @@ apply until this node's state has reached the format, which is also the case in 
   parse.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

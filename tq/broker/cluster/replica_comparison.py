@@ -17,8 +17,6 @@ Rejected alternatives:
 - Rebuilding the node automatically. That reuses a suspect disk, and makes a false alarm destructive.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from struct import Struct

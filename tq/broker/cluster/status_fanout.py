@@ -4,8 +4,6 @@ A node that does not respond in time is reported as such, because a status page 
 Responses are not cached here. Each query has an ID, so late responses are ignored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 

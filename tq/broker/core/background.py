@@ -1,7 +1,5 @@
 """Runners for jobs that would block the event loop. Each runner executes one job at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import Protocol

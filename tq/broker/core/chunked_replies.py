@@ -5,8 +5,6 @@ responses need no more. If one event triggers a thousand responses, however, mos
 further chunks run for a client that has a large backlog of unread responses.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -227,8 +225,8 @@ def _advance(chunks: Iterator[object]) -> bool:
     return next(chunks, _FINISHED) is not _FINISHED
 
 
-_FINISHED: Final = object()
-_BLOCKED: Final = object()
+_FINISHED = sentinel("_FINISHED")
+_BLOCKED = sentinel("_BLOCKED")
 
 
 def _until_closed(requester: Requester, rid: int, chunks: Iterator[object]) -> Iterator[object]:

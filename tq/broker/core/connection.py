@@ -14,8 +14,6 @@ Invariants:
   memory.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol

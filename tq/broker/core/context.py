@@ -1,7 +1,5 @@
 """The dependencies that the driver gives a broker and that most of its components share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One-shot timers on the monotonic clock, kept in a heap and cancelled lazily."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ While a handler is running, ``Dispatcher.dispatch`` turns a TqError into the res
 callbacks that run afterwards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol

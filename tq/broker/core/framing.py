@@ -1,7 +1,5 @@
 """Decodes the bytes that a connection has received into requests, and passes them to the broker."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from tq import limits

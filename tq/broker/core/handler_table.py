@@ -1,19 +1,16 @@
 """Connects each type of request to the method that serves it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from tq.broker.core.requester import Requester
 from tq.protocol.codec import REQUESTS
 from tq.protocol.messages import Message, Request
 
 HandlerTable = dict[type[Message], Callable[[Requester, Any], None]]
-Method = TypeVar("Method", bound=Callable[[Any, Requester, Any], None])
 
 
-def handles(request: type[Request]) -> Callable[[Method], Method]:
+def handles[Method: Callable[[Any, Requester, Any], None]](request: type[Request]) -> Callable[[Method], Method]:
     """Mark a method as the handler of a request. ``Dispatcher`` must pass its object to ``collect_handlers``."""
 
     def mark(method: Method) -> Method:

@@ -5,8 +5,6 @@ applies them. It is therefore harmless if a service runs twice, or on two nodes 
 leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The identity and rights of a client: the owner of an API key, or a client without one."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import attrs

@@ -3,8 +3,6 @@
 Handlers check these limits before they propose a command, because the state machine sees it only after it was written.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

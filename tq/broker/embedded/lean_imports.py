@@ -1,7 +1,5 @@
 """Reduces the memory that the embedded broker's imports take."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The handler with which ``tq doctor`` and ``tq cron sync`` inspect the declarations of all apps, and their work."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 from typing import Final

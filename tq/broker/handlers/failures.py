@@ -1,7 +1,5 @@
 """The handler for FAILURES, which groups failed tasks by their error."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tq.broker.core.handler_table import handles

@@ -1,7 +1,5 @@
 """The handler for HISTORY, which merges the recent statistics of all nodes (``stats/timeseries.py``)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 

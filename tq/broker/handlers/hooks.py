@@ -3,8 +3,6 @@
 An API key that is restricted to some queues sees a hook only if it may see both the watched queue and the hook's queue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

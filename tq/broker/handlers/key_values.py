@@ -3,8 +3,6 @@
 Writes go through the log. Every node serves reads, including reads that wait for a key to be written.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Handlers that create and end login tokens."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import attrs

@@ -3,8 +3,6 @@
 An API key that is restricted to some queues can use and see only the names that match its queue patterns.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import attrs

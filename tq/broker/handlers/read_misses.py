@@ -7,8 +7,6 @@ the delay does not reveal it. Reads of known objects and plain listings stay loc
 If the node cannot catch up within ``HOLD_MS``, it responds from its own state, and marks a NOT_FOUND as unconfirmed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, get_args
 

@@ -1,7 +1,5 @@
 """Decides whether a submission is recorded as a part of the workflow that it names."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq.broker.authz.queue_filter import is_task_visible

@@ -13,8 +13,6 @@ Invariants:
 - Nothing stays here after ``collect`` returns, so the leadership cannot change in between.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import groupby

@@ -5,8 +5,6 @@ all are processed. Each slice's operation ID is derived from the previous one, s
 responses and repeats nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b

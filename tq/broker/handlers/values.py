@@ -1,7 +1,5 @@
 """The handler for GET_VALUES, which reads a task's stored values and can wait for them to change."""
 
-from __future__ import annotations
-
 import attrs
 
 from tq.broker.authz.authorization import Authorizer

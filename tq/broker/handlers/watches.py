@@ -6,8 +6,6 @@ A client that gets no reply therefore starts a new watch, and nothing needs an a
 node may drop a parked watch at any time.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterator
 from typing import Final

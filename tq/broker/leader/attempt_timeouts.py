@@ -7,8 +7,6 @@ The broker cannot tell when a result was ready. It relies on workers that report
 Otherwise the partial result of that worker's interrupted handler could be accepted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -5,8 +5,6 @@ a batch is ready, and otherwise sets a timer for the end of its wait. The timer 
 send their claims again after a leader change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import attrs

@@ -12,8 +12,6 @@ Other commands are never split, and neither are submissions that are atomic, hav
 is restricted to some queues.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tq import limits

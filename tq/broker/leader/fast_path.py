@@ -3,8 +3,6 @@
 Waking the Raft node's own task would cost another turn of the event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.raft.node import Node

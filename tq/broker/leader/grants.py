@@ -9,8 +9,6 @@ handler can hold the GIL. Withheld grants cannot have started, so ``attempt_time
 Rejected alternative: a new field in the grant. An older follower that relays the reply would reject it.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tq import limits

@@ -6,8 +6,6 @@ queue, so the order of commands is unchanged, and the worker gets its response o
 A report is held until the next tick at most. It is released as soon as something may be waiting for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Each has a fallback. Every heartbeat reply repeats pending cancellations, a work
 and an undelivered lease expires.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 

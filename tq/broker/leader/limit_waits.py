@@ -8,8 +8,6 @@ A new request never starts with its first command while others are parked at one
 otherwise hand its slot to the next step of the same task every time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

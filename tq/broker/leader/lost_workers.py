@@ -1,7 +1,5 @@
 """The workers that have recently stopped without a graceful shutdown. Only the leader's memory holds them."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from tq.broker.leader.leases import LeaseTable, WorkerSession

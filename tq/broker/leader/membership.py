@@ -4,8 +4,6 @@ docs/operations/membership.md describes the operator's procedure. ``raft/members
 ``raft/membership/reconciler.py`` describe the log entries and why they are safe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any

@@ -5,8 +5,6 @@ report. The member changes nothing until a peer rejects its old directory, which
 committed, or if the directory is an outdated copy. It then moves its files aside and joins like an empty node.
 """
 
-from __future__ import annotations
-
 from tq.broker.cluster.remote_nodes import RemoteNodes
 from tq.broker.core.context import NodeContext
 from tq.broker.leader.node_replacement import NodeReplacement

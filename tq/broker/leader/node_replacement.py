@@ -7,8 +7,6 @@ The requester gets its response when the entry that admits the directory is comm
 directory that is already admitted produces the same response again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any, Final
 

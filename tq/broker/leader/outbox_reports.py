@@ -1,7 +1,5 @@
 """The latest report about each outbox. Only the leader's memory holds them, because relays repeat them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.model.status import OutboxReport

@@ -5,8 +5,6 @@ heartbeats also list the handlers that are still running. A heartbeat can be old
 counts only one lease period after the grant, as it does for the lease itself.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

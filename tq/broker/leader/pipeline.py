@@ -13,8 +13,6 @@ The entries in flight can be committed together, and are then applied in one tur
 therefore have no more operations than a single entry may (``entry_cost.py``).
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

@@ -18,8 +18,6 @@ Invariants:
 One entry per command was rejected, because it reaches an eighth of the throughput.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from itertools import islice

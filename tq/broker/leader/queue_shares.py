@@ -11,8 +11,6 @@ Rejected alternatives:
 - A worker cannot tell which queues compete. It would have to reduce every claim, or return tasks.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Collection

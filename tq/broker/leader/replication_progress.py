@@ -4,8 +4,6 @@ The leader samples how many bytes each follower lacks once per second, counting 
 The log grows in the meantime, so a follower that receives data more slowly than the log grows never catches up.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

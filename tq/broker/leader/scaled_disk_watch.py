@@ -12,8 +12,6 @@ space together with the reserve.
 - For the same reason, the reserve releases only what the next write can need, and takes back what a commit has left.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple

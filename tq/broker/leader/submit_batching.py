@@ -16,8 +16,6 @@ Rejected alternative: merging in the state machine. The log would still contain 
 have to merge them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Deletes the last log lines of purged tasks, which are stored separately in the key-value store."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tq import limits

@@ -1,7 +1,5 @@
 """Leadership transfer: when the leader stops, when its clock is too far off, or on an operator's request."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from tq.broker.cluster.clock_skew import ClockSkewMonitor, ClockState

@@ -1,7 +1,5 @@
 """An estimate of the tasks that are submitted but not applied yet, so that claims can follow them into the log."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import Final

@@ -13,8 +13,6 @@ The header contains the state's size and digest, so truncation at any point is d
 the form that nodes send as a snapshot (``tq/store/lmdb_copy.py``).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, Protocol

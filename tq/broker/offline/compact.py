@@ -7,8 +7,6 @@ compaction deletes an unfinished copy.
 The copy gains row checksums if the store has none, unless the node may still return to an old release.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 

@@ -1,7 +1,5 @@
 """Locks the data directory of a stopped node, and applies the log entries that follow its store's last checkpoint."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

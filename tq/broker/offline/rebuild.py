@@ -13,8 +13,6 @@ identity.
   So does a corrupt node when a peer reports that its directory was replaced (``leader/node_repair.py``).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.errors import ConfigError, StorageFailed

@@ -4,8 +4,6 @@ A log that still has its first entry replaces a corrupt store without any loss. 
 it needs an option, and reports what it has left out.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from uuid import UUID

@@ -11,8 +11,6 @@
   restore, and the next restore starts it from scratch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial

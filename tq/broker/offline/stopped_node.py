@@ -10,8 +10,6 @@ It is the one whose last entry has the highest term, and among those the highest
 those tasks, or it could not have been elected, and this log matches that leader's up to its last entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 

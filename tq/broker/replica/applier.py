@@ -14,8 +14,6 @@ Invariants:
   then are replayed. Their results are discarded, because they were already delivered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Protocol

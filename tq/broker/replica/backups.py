@@ -8,8 +8,6 @@ backup contains everything that this node had applied when it was requested, and
 other nodes (``min_index``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

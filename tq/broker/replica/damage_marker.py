@@ -4,8 +4,6 @@ A node may not notice the same damage again for a long time. Without this file, 
 to service, and nobody would repair it. The file is in the store's directory, so replacing the store removes it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.errors import DataDamaged, StorageFailed

@@ -1,7 +1,5 @@
 """Turns an exception from the state machine into an error that names the log entry and the ways to recover."""
 
-from __future__ import annotations
-
 from tq.errors import DataDamaged, StorageFailed, TqError
 from tq.model import cbor
 from tq.statemachine.apply import StateMachine

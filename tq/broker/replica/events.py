@@ -8,8 +8,6 @@ frames are encoded once for all subscribers with the same filter. Thousands of s
 entry after another.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Set
 from functools import cached_property

@@ -5,8 +5,6 @@ index. Only one request is in flight at a time. Callers that arrive in the meant
 the current response may predate them. A thousand clients with unknown keys therefore cost the leader no more than one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 

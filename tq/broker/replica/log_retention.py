@@ -14,8 +14,6 @@ Rejected alternative: keeping the larger log at all times. A node validates its 
 payloads would stay on disk for longer.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from tq import limits

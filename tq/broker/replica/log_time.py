@@ -7,8 +7,6 @@ The wall clock here is the median of all voters' wall clocks, as last reported t
 leader's own, has no effect. A single node uses its own clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from tq.system import Clock

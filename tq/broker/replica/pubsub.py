@@ -15,8 +15,6 @@ Rejected alternatives:
 - Creating a task per message and subscriber. That would cost a disk sync for data that is worthless a moment later.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import chain

@@ -1,7 +1,5 @@
 """This node's replica of the state, together with its waits, event stream, snapshots and backups."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final

@@ -4,8 +4,6 @@ Waits are limited in number and duration, and the client repeats a wait that tim
 connection closes.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable, Iterable

@@ -11,8 +11,6 @@ check on arrival covered the received bytes and not the file on disk. Until the 
 from its old state and applies no entries. A snapshot without row checksums is rewritten with them instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.broker.core.context import NodeContext

@@ -5,8 +5,6 @@ would keep the store from reusing pages. The store records a finding, and the no
 again after a restart.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -15,8 +15,6 @@ Rejected alternative: writing the copy to a file. That releases the store sooner
 space.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack

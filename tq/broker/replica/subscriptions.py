@@ -1,7 +1,5 @@
 """Handlers that start and end subscriptions to the event stream (``events.py``)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

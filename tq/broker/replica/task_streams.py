@@ -5,8 +5,6 @@ the Raft log, so a leader change loses them. A stream's offsets start at the tim
 An offset from an earlier leader or from an evicted stream is therefore recognized and reported as a gap.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence

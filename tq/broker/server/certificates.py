@@ -5,8 +5,6 @@ that do not match each other are ignored and checked again later, because they m
 Certificates that peers or clients would reject are also ignored, as long as the current ones are valid.
 """
 
-from __future__ import annotations
-
 import os
 from ssl import SSLContext
 from typing import Final

@@ -8,8 +8,6 @@ separate limit, at which the oldest is evicted, because rejecting the newest wou
 for clients, the connection that has been open longest without sending a request is evicted.
 """
 
-from __future__ import annotations
-
 import resource
 from collections import Counter
 from typing import Final

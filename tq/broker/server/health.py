@@ -8,8 +8,6 @@ accepts both HTTP and HTTPS on this port, distinguished by the first byte, becau
 configured by different people.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import socket

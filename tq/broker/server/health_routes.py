@@ -1,7 +1,5 @@
 """The HTTP routes of a node's health probes."""
 
-from __future__ import annotations
-
 from tq.auth.permissions import Permission, QueueScope
 from tq.broker.broker import Broker
 from tq.broker.core.principal import Principal

@@ -1,7 +1,5 @@
 """The HTTP route of a node's metrics. An embedded broker has no metrics listener, and does not import this module."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from tq.broker.broker import Broker

@@ -8,8 +8,6 @@ any disk sync that was then in progress must have finished. systemd restarts a n
 ``WatchdogSec``.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Runs the broker's periodic work on the event loop."""
 
-from __future__ import annotations
-
 import trio
 
 from tq.broker.broker import Broker

@@ -10,8 +10,6 @@ A bad certificate would otherwise cause errors only on other machines, so each o
 in-memory handshake.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A client's socket, with or without TLS, as a non-blocking ``ByteSink``."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Callable

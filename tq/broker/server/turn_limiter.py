@@ -5,8 +5,6 @@ than an election timeout, and Raft sends and reads no heartbeats in the meantime
 for later turns.
 """
 
-from __future__ import annotations
-
 import trio
 
 

@@ -8,8 +8,6 @@ broker has exited for any reason.
 The same child serves gRPC. The gRPC library opens its own port, so with gRPC enabled the child runs permanently.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

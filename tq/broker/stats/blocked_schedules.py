@@ -8,8 +8,6 @@ report it once two could not, or sooner if the blocking run is old or is being r
 exit code stays the same.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 from uuid import UUID

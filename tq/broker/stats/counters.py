@@ -1,7 +1,5 @@
 """This node's statistics: event counters, time series, run times and the queue summary."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A cache of the failed tasks, grouped by error, which serves FAILURES and ``/metrics``."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
 from typing import Any, Final

@@ -4,8 +4,6 @@ The unit is bytes multiplied by seconds. Multiplied by a task rate, it gives the
 for any mix of sizes and expiry times.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Collects the values for ``/metrics``: this node's statistics, and the problems that it can see."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping
 
 from tq.auth.permissions import ALL_QUEUES, QueueScope

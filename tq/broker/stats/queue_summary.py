@@ -8,8 +8,6 @@ has seen a later index.
 A refresh runs in chunks. Every waiting caller advances it, so it never depends on a client that has disconnected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
 from typing import Final, cast

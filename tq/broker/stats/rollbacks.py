@@ -4,8 +4,6 @@ A program that raises ``Fatal`` for a revoked credential rolls back every order,
 usual. Completed tasks can be purged immediately, so each node notes in memory when each type last completed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from typing import Final

@@ -10,8 +10,6 @@ represents. A single request therefore pays almost nothing, and a busy type cost
 Every node measures the same tasks. For each time step, a query uses the node that has counted the most tasks.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Repeats the search for unfinished tasks that need an operator, at a pace that limits its share of the CPU."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

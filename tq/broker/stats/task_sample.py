@@ -1,7 +1,5 @@
 """A bounded sample of task IDs, in which every task has the same chance of being included."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Final

@@ -17,8 +17,6 @@ Rejected alternatives:
 - Querying only the leader. It may have started a minute ago.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import deque
 from collections.abc import Callable, Container, Mapping, Sequence

@@ -1,11 +1,10 @@
 """``tq bench``: benchmark tq on this machine."""
 
-from __future__ import annotations
-
 import typer
 
 from tq import portability
 from tq.cli.base import reports_errors
+lazy from tq.bench.run import main
 
 
 def register(app: typer.Typer) -> None:
@@ -25,6 +24,5 @@ def run(context: typer.Context) -> None:
     Example: tq bench S1 S2
     """
     portability.require_unix("`tq bench`")
-    from tq.bench.run import main
 
     raise typer.Exit(main(list(context.args)))

@@ -1,7 +1,5 @@
 """``tq broker``: run one node."""
 
-from __future__ import annotations
-
 import os
 from typing import Annotated
 

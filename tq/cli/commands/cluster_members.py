@@ -3,11 +3,9 @@
 The commands only request a change and watch it. The leader completes the change even if the command ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final, cast
+from typing import Annotated, Any, Final, cast
 
 import typer
 
@@ -47,9 +45,7 @@ from tq.model.enums import MembershipStatus, RejectionKind, join_names
 from tq.model.status import ClusterStatus, NodeStatus, find_leader, list_catching_up
 from tq.util.quantities import format_bytes
 from tq.util.shell_quote import command as quote_command
-
-if TYPE_CHECKING:
-    from tq.client.sync_client import Client
+lazy from tq.client.sync_client import Client
 
 NEW_NODE_TIMEOUT_S: Final = 5.0
 """How long a broker that has just started may take to contact the cluster."""

@@ -1,12 +1,10 @@
 """``tq cluster rebuild``: let a node with a corrupt or lost data directory rejoin under its old ID."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -16,10 +14,10 @@ from tq.cli.console import print_message
 from tq.cli.options import completion
 from tq.cli.provisioning.node_access import as_owner, use_node_credentials
 from tq.errors import StorageFailed
-
-if TYPE_CHECKING:
-    from tq.config import Config
-    from tq.system import RealDisk
+lazy from tq.broker.offline import rebuild as offline_rebuild
+lazy from tq.broker.run import open_disk
+lazy from tq.config import Config, load
+lazy from tq.system import RealDisk, RealRandom
 
 
 @reports_errors
@@ -53,8 +51,6 @@ def rebuild(
     """
     portability.require_unix("`tq cluster rebuild`")
     portability.require_64_bits("`tq cluster rebuild`")
-    from tq.broker.offline import rebuild as offline_rebuild
-    from tq.config import load
 
     settings = load(config, os.environ).config
     node, others = settings.node.id, [peer for peer in settings.cluster.peers if peer.id != settings.node.id]
@@ -89,8 +85,6 @@ def _lock_data_dir(settings: Config) -> Iterator[RealDisk]:
 
     Raises ``ConfigError`` or ``StorageFailed``.
     """
-    from tq.broker.run import open_disk
-
     # If root runs this command, act as the directory's owner, so that the broker can still use any new files.
     with as_owner(settings.node.data_dir):
         disk = open_disk(settings.node.data_dir)
@@ -112,9 +106,6 @@ def _replace_data_dir(disk: RealDisk, node: str, admit: Callable[[bytes], dict[s
     and returns the cluster's membership, which is then stored in the new directory. If this function is interrupted,
     calling it again resumes the work.
     """
-    from tq.broker.offline import rebuild as offline_rebuild
-    from tq.system import RealRandom
-
     with as_owner(disk.root):  # ``admit`` runs outside this block, because only root may be able to read the API key.
         incarnation, old_files_dir = offline_rebuild.begin(disk, RealRandom(), node)
     if old_files_dir is not None:

@@ -6,11 +6,11 @@ because an extra restart is harmless and a missed one is not. Node IDs on the co
 run prints the IDs to resume with.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - A field's type must stay unloaded.
 
 import re
 import shlex
-from typing import TYPE_CHECKING, Annotated, Final, NoReturn
+from typing import Annotated, Final, NoReturn
 
 import attrs
 import typer
@@ -41,9 +41,10 @@ from tq.model.enums import join_names
 from tq.model.status import ClusterStatus, NodeStatus, list_catching_up
 from tq.protocol.addresses import parse_one
 from tq.util.shell_quote import command as quote_command
-
-if TYPE_CHECKING:
-    from tq.client.sync_client import Client
+lazy from tq.client.sync_client import Client
+lazy from tq.config import WILDCARD_HOSTS
+lazy from tq.diagnosis.inspection import list_problems
+lazy from tq.diagnosis.nodes import format_headline
 
 PROGRESS_DELAY_S: Final = 10.0
 """How long to wait for a node before printing what is being waited for."""
@@ -349,8 +350,6 @@ class RollingRestart:
 
 def expand_command(command: str, node: NodeStatus) -> str:
     """Replace the placeholders with a node's values. Exits with an error if a value is not safe in a shell command."""
-    from tq.config import WILDCARD_HOSTS
-
     host, _port = parse_one(node["address"])
     values = {"host": host, "id": node["id"], "address": node["address"]}
 
@@ -410,9 +409,6 @@ def _describe_status(status: ClusterStatus) -> list[str]:
 
     ``problem.about`` names the affected node. Problems of the whole cluster have no such name, and are left out.
     """
-    from tq.diagnosis.inspection import list_problems
-    from tq.diagnosis.nodes import format_headline
-
     return [format_headline(status), *(str(problem) for problem in list_problems(status, (), None) if problem.about)]
 
 

@@ -1,7 +1,5 @@
 """``tq complete``: complete or fail a promise."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

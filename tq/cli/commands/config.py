@@ -1,11 +1,9 @@
 """``tq config``: create, validate and show a broker's configuration."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import attrs
 import typer
@@ -19,11 +17,21 @@ from tq.cli.options.shared import ConfigFile
 from tq.cli.output import render
 from tq.errors import ConfigError
 from tq.util.shell_quote import command
-
-if TYPE_CHECKING:
-    from tq.cli.commands.config_init import Machine
-    from tq.config import Config, PeerEntry
-
+lazy from tq.broker.server import addresses
+lazy from tq.cli.commands import certs, config_init
+lazy from tq.cli.commands.config_init import Machine
+lazy from tq.cli.provisioning import node_files
+lazy from tq.config import (
+    CLUSTER_SIZES,
+    Config,
+    PeerEntry,
+    as_tree,
+    describe_ignored_variables,
+    describe_setting,
+    load,
+    read_secret,
+)
+lazy from tq.system import RealRandom
 
 DEFAULT_NAME = "tq"
 PORT_MAX = 65_532
@@ -116,8 +124,6 @@ def init(
 
     Example: tq config init new --from broker.toml --host a --host b --host c
     """
-    from tq.config import CLUSTER_SIZES
-
     check_cluster_size(nodes, [size for size in CLUSTER_SIZES if size])  # 0 is for a configuration without peers.
     if name is not None:
         completion.check_name("--name", name)
@@ -142,9 +148,6 @@ def init(
 
 
 def _init_local_nodes(folder: Path, nodes: int, name: str) -> None:
-    from tq.cli.provisioning import node_files
-    from tq.config import load
-    from tq.system import RealRandom
 
     local_nodes = node_files.plan_local_nodes(nodes)
     existing = [node.file for node in local_nodes if os.path.exists(folder / node.file)]
@@ -174,9 +177,6 @@ def _init_local_nodes(folder: Path, nodes: int, name: str) -> None:
 
 def _parse_machine(text: str) -> Machine:
     """Parse ``HOST``, ``HOST:PORT`` or ``[IPV6]:PORT``."""
-    from tq.cli.commands import certs
-    from tq.cli.commands.config_init import Machine
-
     host, colon, port = text.rpartition(":")
     # There is no port. Any colons belong to an IPv6 address without brackets.
     if not colon or (":" in host and not host.endswith("]")):
@@ -211,10 +211,6 @@ def _init_machines(
         future_hosts: Additional host names to include in the certificates.
         is_adding: Add the hosts to the existing cluster whose files are in ``folder``.
     """
-    from tq.cli.commands import certs, config_init
-    from tq.config import CLUSTER_SIZES, load
-    from tq.system import RealRandom
-
     machines = [_parse_machine(host) for host in hosts]
     for future_host in future_hosts:
         certs.check_host(future_host)
@@ -260,8 +256,6 @@ def _init_machines(
 
 def _adopt_single_node(machine: Machine, host: str, file: Path) -> Machine:
     """Return ``machine``, which was given as ``host``, with the existing node's configuration from ``file``."""
-    from tq.cli.provisioning import node_files
-
     config = node_files.load_single_node(file)
     machine = attrs.evolve(machine, existing_config=config, existing_hash=node_files.hash_file(file))
     client_port, _peer_port, _metrics_port = machine.ports
@@ -275,8 +269,6 @@ def _adopt_single_node(machine: Machine, host: str, file: Path) -> Machine:
 
 def _check_unused(folder: Path, names: list[str], *, is_adding: bool) -> None:
     """Exit if a node's directory, or a new cluster's certificate authority, would overwrite something."""
-    from tq.cli.commands import config_init
-
     ca_files = () if is_adding else (config_init.CA_KEY_FILE, config_init.CA_CERT_FILE)
     existing = [file for file in (*ca_files, *names) if os.path.exists(folder / file)]
     if existing:
@@ -297,7 +289,6 @@ def _print_added_node_steps(existing_peers: Sequence[PeerEntry], new_names: list
 
 
 def _print_new_cluster_steps(folder: Path, machines: Sequence[Machine]) -> None:
-    from tq.cli.commands import config_init
 
     if all(machine.is_loopback for machine in machines):
         brokers = ",".join(f"tqs://{machine.format_address(machine.ports[0])}" for machine in machines)
@@ -353,8 +344,6 @@ def check(config: ConfigFile = None, output: Output = Format.TABLE) -> None:
 
     Example: tq config check --config n1.toml
     """
-    from tq.config import describe_ignored_variables, load
-
     loaded = load(config, os.environ)
     check_broker_files(loaded.config)
     for text in (*loaded.warnings, *describe_ignored_variables(os.environ)):
@@ -372,12 +361,9 @@ def check_broker_files(config: Config, warn: Callable[[str], object] = print_mes
 
     Raises the same ``ConfigError`` as the broker. ``warn`` receives the warnings that the broker would log.
     """
-    from tq.config import read_secret
-
     data_dir = Path(config.node.data_dir)
     if os.path.exists(data_dir) and not os.path.isdir(data_dir):
         raise ConfigError(f'cannot use node.data_dir = "{data_dir}": it is not a directory')
-    from tq.broker.server import addresses
 
     addresses.check_config(config, warn)
     if len(config.cluster.peers) > 1 and read_secret(config.cluster.secret_file).startswith(BYTE_ORDER_MARKS):
@@ -397,8 +383,6 @@ def show_all(
 
     Example: tq config show --config n1.toml
     """
-    from tq.config import as_tree, describe_setting, load
-
     loaded = load(config, os.environ)
     for text in loaded.warnings:
         print_message(text)

@@ -1,12 +1,12 @@
 """The per-machine directories that ``tq config init --host`` writes: configuration, certificates and secrets."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - A field's type must stay unloaded.
 
 import json
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import attrs
 
@@ -17,9 +17,7 @@ from tq.cli.provisioning import node_files
 from tq.config import ClusterSection, LoadedConfig, PeerEntry, is_strictly_local, load, parse_address
 from tq.errors import ConfigError
 from tq.system import Random
-
-if TYPE_CHECKING:
-    from tq.cli.provisioning.certificate_authority import KeyPair
+lazy from tq.cli.provisioning.certificate_authority import KeyPair
 
 CONFIG_FILE: Final = "broker.toml"
 DATA_DIR: Final = "/var/lib/tq"

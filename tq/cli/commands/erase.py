@@ -1,7 +1,5 @@
 """``tq erase``: cancel and delete everything that belongs to one owner."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import typer
@@ -12,6 +10,7 @@ from tq.cli.console import echo, print_message
 from tq.cli.output import render
 from tq.errors import InvalidState, WaitTimeout
 from tq.util.quantities import pluralize
+lazy from tq.client.filters import check_owner
 
 UNREACHABLE: Final = (
     "each node's journal",
@@ -51,8 +50,6 @@ def erase(
 
     Example: tq erase customer-42
     """
-    from tq.client.filters import check_owner
-
     owner, wait_s = check_owner(owner), times.parse_duration("--wait", wait) or 0
     with connect(context, common) as client:
         confirm(context, yes, f"Cancel and permanently delete all tasks, promises and schedules of owner {owner}?")

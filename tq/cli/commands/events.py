@@ -1,8 +1,6 @@
 """``tq events``: stream task events."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -14,9 +12,8 @@ from tq.cli.options import filters
 from tq.cli.output import render
 from tq.cli.output.watch import IDLE_CHECK_S, follow_events
 from tq.model.enums import EVENT_KINDS
-
-if TYPE_CHECKING:
-    from tq.client.sync_client import Client
+lazy from tq.cli.output.table import GAP, shorten
+lazy from tq.client.sync_client import Client
 
 KIND_COLOURS = {
     "completed": "green",
@@ -143,8 +140,6 @@ def _print_event_on_terminal(env: CliEnv, event: Any, details: str) -> None:
 
     Details that do not fit go on a second, indented line.
     """
-    from tq.cli.output.table import GAP, shorten
-
     clock, kind = times.format_time_of_day(event.time), f"{event.kind:<10}"
     is_task_event = event.kind not in QUEUE_KINDS
     subject = event.id if is_task_event else f"{escape_line(f'queue {event.queue}'):<{ID_CELLS}}"

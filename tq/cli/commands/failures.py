@@ -1,7 +1,5 @@
 """``tq failures``: summarize failed tasks by error and code location."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import typer
@@ -22,6 +20,7 @@ from tq.cli.base import (
 from tq.cli.console import print_message
 from tq.cli.output import render
 from tq.cli.output.watch import fetch_and_print
+lazy from tq.diagnosis.failures import list_caveats
 
 PIPE_COLUMNS = (
     "dead",
@@ -76,7 +75,6 @@ def failures(
 
 
 def _print_failures(env: CliEnv, failure_groups: list[Any], lines_max: int | None, wide: bool) -> None:
-    from tq.diagnosis.failures import list_caveats
 
     groups = [render.to_json(group) for group in failure_groups]
     if env.is_terminal():  # The module is omitted to save space. --error also matches a bare class name.

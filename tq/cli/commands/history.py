@@ -1,10 +1,7 @@
 """``tq history``: chart the task activity of the last hour or day."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import ceil
-from typing import TYPE_CHECKING
 
 import typer
 
@@ -12,9 +9,7 @@ from tq.cli import times
 from tq.cli.base import DEFAULT_OPTIONS, CliEnv, CommonOptions, Format, connect, get_env, reports_errors
 from tq.cli.console import print_message
 from tq.cli.output import render
-
-if TYPE_CHECKING:
-    from tq.client.models import History
+lazy from tq.client.models import History
 
 COUNTERS = ("submitted", "completed", "failed", "died")
 GAUGES = ("waiting", "oldest")

@@ -1,7 +1,5 @@
 """``tq hooks``: list and remove completion hooks."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -1,8 +1,6 @@
 """``tq jobs``: list and stop bulk retry, purge and cancel operations."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -26,9 +24,7 @@ from tq.cli.options.filters import TIME_FIELDS, strip_id
 from tq.cli.output import render
 from tq.cli.output.watch import fetch_and_print
 from tq.errors import NotFound
-
-if TYPE_CHECKING:
-    from tq.client.sync_client import Client
+lazy from tq.client.sync_client import Client
 
 PIPE_COLUMNS = ("operation", "verb", "state", "done", "failed", "looked", "by", "tasks", "started_at", "ended_at")
 TERMINAL_COLUMNS = ("operation", "verb", "state", "done", "tasks", "by", "started_at", "ended_at", "looked")

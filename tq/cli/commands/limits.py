@@ -1,7 +1,5 @@
 """``tq limits``: list, override, pause and resume named limits."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

@@ -1,8 +1,6 @@
 """``tq logs``: print or follow a task's stored log."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -13,9 +11,7 @@ from tq.cli.output import render
 from tq.errors import InvalidState
 from tq.model.task_log import LOG_VALUE, LogTail, decode_plain
 from tq.util.quantities import pluralize
-
-if TYPE_CHECKING:
-    from tq.client.operations.values import TaskValues
+lazy from tq.client.operations.values import TaskValues, find_log
 
 
 def register(app: typer.Typer) -> None:
@@ -53,7 +49,6 @@ def logs(
 
 
 def _decode(seen: TaskValues) -> LogTail:
-    from tq.client.operations.values import find_log  # `tq --help` must not load the client.
 
     if (stored := find_log(seen)) is None:
         return LogTail(0, [])

@@ -1,7 +1,5 @@
 """``tq outbox``: relay tasks from a database's outbox table to the brokers."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer
@@ -11,6 +9,8 @@ from tq.cli.console import echo
 from tq.cli.options import shared
 from tq.cli.output import render
 from tq.errors import ConfigError
+lazy from tq.contrib.outbox import Relay, admin, create_tables
+lazy from tq.contrib.outbox.tables import open_database, redact_url
 
 
 def register(app: typer.Typer) -> None:
@@ -65,9 +65,6 @@ def outbox(
 
     Example: tq outbox sqlite:///shop.db --status
     """
-    from tq.contrib.outbox import Relay, admin, create_tables
-    from tq.contrib.outbox.tables import open_database, redact_url
-
     if context.args:
         raise ConfigError("too many arguments: DATABASE must be one argument, such as postgresql://USER@HOST/NAME")
     retry_row, drop_row = admin.parse_row_option("--retry", retry), admin.parse_row_option("--drop", drop)

@@ -1,10 +1,9 @@
 """``tq queue-depth``: chart the pending tasks of each queue."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import typer
+lazy from rich.cells import cell_len
 
 from tq.cli import times
 from tq.cli.base import (
@@ -23,9 +22,7 @@ from tq.cli.commands.queues import NO_QUEUES, queue_to_json
 from tq.cli.console import print_message, sanitize
 from tq.cli.output import render
 from tq.cli.output.watch import fetch_and_print
-
-if TYPE_CHECKING:
-    from tq.cli.output.table import TableLayout
+lazy from tq.cli.output.table import Cell, Column, TableLayout, lay_out, shorten
 
 PRIORITY_RANGES = ("high", "normal", "low")
 RANGE_CHARS = {"high": "█", "normal": "▓", "low": "░"}
@@ -84,10 +81,6 @@ def _print_chart(env: CliEnv, rows: list[dict[str, Any]], lines_max: int | None)
     The legend goes in the header line if it fits, and otherwise below the table. ``lines_max`` limits the table's
     height.
     """
-    from rich.cells import cell_len
-
-    from tq.cli.output.table import Cell, Column, lay_out, shorten
-
     # Leave two lines for text other than the rows, such as the header.
     visible_rows = rows if lines_max is None else rows[: max(1, lines_max - 2)]
     width = env.terminal_size()[0]

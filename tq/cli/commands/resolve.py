@@ -1,8 +1,6 @@
 """``tq resolve``: list paused durable tasks, or continue them."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated, Any, Final, cast
+from typing import Annotated, Any, Final, cast
 
 import typer
 
@@ -12,10 +10,8 @@ from tq.cli.options import completion, filters
 from tq.cli.output import render
 from tq.model.divergence import ACTIONS, Cause
 from tq.util.quantities import pluralize
-
-if TYPE_CHECKING:
-    from tq.client.operations.durable_tasks import ResolutionAction
-    from tq.client.sync_client import Client
+lazy from tq.client.operations.durable_tasks import ResolutionAction, divergence_key
+lazy from tq.client.sync_client import Client
 
 COLUMNS: Final = ("id", "tasks", "type", "recorded", "held", "since_at")
 PAGE_TASKS: Final = 500
@@ -108,8 +104,6 @@ def resolve(
 
 def _print_divergences(env: CliEnv, client: Client, output: Format) -> None:
     """List the paused durable tasks, with one row for all that have the same mismatch or error."""
-    from tq.client.operations.durable_tasks import divergence_key
-
     rows: dict[tuple[str, ...], dict[str, Any]] = {}
     cursor = None
     while True:

@@ -5,12 +5,10 @@ Before that, the command counts the matching tasks and asks for confirmation. Th
 are newer than that count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 import typer
 
@@ -38,10 +36,10 @@ from tq.cli.output.changes import print_results
 from tq.errors import NotFound, PermissionDenied, TqError
 from tq.model.enums import PURGED
 from tq.util.quantities import pluralize
-
-if TYPE_CHECKING:
-    from tq.client.models import Job
-    from tq.client.sync_client import Client
+lazy from tq.cli.commands.whole_workflows import WorkflowCommand, check_selection
+lazy from tq.cli.workflow_notes import suggest_owner_retries
+lazy from tq.client.models import Job
+lazy from tq.client.sync_client import Client
 
 PAST_TENSE = {"retry": "retried", "purge": "purged", "cancel": "cancelled"}
 MEMBERS_PAGE_SIZE = 1_000
@@ -122,8 +120,6 @@ def retry(
     """
     delay_s = times.parse_duration("--delay", delay) or 0.0
     if workflow:
-        from tq.cli.commands.whole_workflows import WorkflowCommand, check_selection
-
         if alone or out_of_order:
             option = "--alone" if alone else "--out-of-order"
             raise typer.BadParameter("this option cannot be combined with --workflow", param_hint=option)
@@ -254,8 +250,6 @@ class BulkCommand:
 
     def apply_to_ids(self, ids: list[str]) -> None:
         """Apply the action to each ID and print the resulting states."""
-        from tq.cli.workflow_notes import suggest_owner_retries
-
         changes = self._apply_many(ids, **self.action_options)
         try:
             print_results(self.env, self.output, changes)

@@ -1,7 +1,5 @@
 """``tq run-again``: rerun a finished task as a new task."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 import typer

@@ -1,8 +1,6 @@
 """``tq signal``: send a signal to a task."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import attrs
 import typer
@@ -12,9 +10,8 @@ from tq.cli.console import print_message
 from tq.cli.options import completion, filters, payload, shared
 from tq.cli.output import render
 from tq.cli.queue_choice import choose_queue
-
-if TYPE_CHECKING:
-    from tq.client.sync_client import Client
+lazy from tq.client.sync_client import Client
+lazy from tq.client.task_records import TaskSpec, Unique
 
 
 def register(app: typer.Typer) -> None:
@@ -71,8 +68,6 @@ def signal(
 
     Example: tq signal cart-17 item-added '"pen"' --start carts.cart
     """
-    from tq.client.task_records import Unique  # `tq --help` must not load the client.
-
     if start is None and (arguments, content_type, queue) != (None, None, None):
         raise typer.BadParameter(
             "--payload, --content-type and --queue describe a task to start, so they need it", param_hint="--start"
@@ -104,8 +99,6 @@ def _build_task_to_start(
     The broker submits the task if no unfinished task has the unique key ``key``. The notice may be empty. It reports
     that another queue than the default was chosen, or that no worker will take the task.
     """
-    from tq.client.task_records import TaskSpec
-
     completion.check_name("--start", type)
     if queue is not None:
         completion.check_name("--queue", queue)

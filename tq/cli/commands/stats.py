@@ -1,7 +1,5 @@
 """``tq stats``: show a node's counters and metrics."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import typer
@@ -22,6 +20,7 @@ from tq.cli.base import (
 )
 from tq.cli.output import render
 from tq.cli.output.watch import fetch_and_print
+lazy from tq.cli.output.stats_help import describe_stat
 
 
 def register(app: typer.Typer) -> None:
@@ -55,7 +54,6 @@ def _print_stats(env: CliEnv, values: dict[str, Any], lines_max: int | None) -> 
     if not env.is_terminal():
         render.print_record(env, Format.TABLE, values)
         return
-    from tq.cli.output.stats_help import describe_stat
 
     rows = [
         {"name": name, "value": _format_value(name, value), "description": describe_stat(name)}

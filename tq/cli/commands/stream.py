@@ -1,9 +1,7 @@
 """``tq stream``: print the partial results of a running task."""
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -11,9 +9,7 @@ from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, reports
 from tq.cli.console import echo, print_message
 from tq.cli.options import filters, payload
 from tq.cli.output import render
-
-if TYPE_CHECKING:
-    from tq.client.operations.streams import Part, StreamPage
+lazy from tq.client.operations.streams import Part, StreamPage
 
 
 def register(app: typer.Typer) -> None:

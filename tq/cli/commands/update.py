@@ -1,8 +1,6 @@
 """``tq update``: change a queued task's due time, priority or payload."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -15,9 +13,9 @@ from tq.cli.options.payload import read_payload
 from tq.cli.output import render
 from tq.model.enums import PART_PAYLOAD
 from tq.model.task_spec import JSON
-
-if TYPE_CHECKING:
-    from tq.client.models import TaskInfo
+lazy from tq.client.models import TaskInfo
+lazy from tq.client.specs import CONTENT_TYPE_DEFAULT
+lazy from tq.client.task_records import Unique
 
 
 def register(app: typer.Typer) -> None:
@@ -57,8 +55,6 @@ def update(
 
     Example: tq update --unique reminder-17 --delay 2h --priority high
     """
-    from tq.client.task_records import Unique  # `tq --help` must not load the client.
-
     if delay is None and not_before is None and priority is None and payload is None:
         raise typer.BadParameter("there is nothing to update. Pass --delay, --not-before, --priority or --payload")
     if delay is not None and not_before is not None:
@@ -88,8 +84,6 @@ def update(
 
 def _read_replacement(text: str, task: TaskInfo) -> bytes:
     """Read a task's new payload, and reject one that its worker could not decode."""
-    from tq.client.specs import CONTENT_TYPE_DEFAULT
-
     if not text:
         raise typer.BadParameter("--payload is empty. For a task without arguments, pass '{}'")
     if task.celery is not None:

@@ -1,7 +1,5 @@
 """``tq values``: print or follow a task's stored values."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -1,10 +1,8 @@
 """``tq verify``: check tq's guarantees on simulated clusters with random faults."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -14,10 +12,9 @@ from tq.cli.console import echo, print_message
 from tq.cli.numbers import check_cluster_size, make_integer_parser
 from tq.cli.output import render
 from tq.util.quantities import pluralize
-
-if TYPE_CHECKING:
-    from tq.sim.verify import Tally
-    from tq.system import Clock
+lazy from tq.observability import log_setup
+lazy from tq.sim.verify import CHECKS, Tally, verify
+lazy from tq.system import Clock, RealClock
 
 RUNS_DEFAULT = 20
 CLUSTER_SIZES = (3, 5, 7)
@@ -88,9 +85,6 @@ def run(
     check_cluster_size(nodes, CLUSTER_SIZES)
     if runs is not None and minutes is not None:
         raise typer.BadParameter("--runs and --minutes cannot be combined")
-    from tq.observability import log_setup
-    from tq.sim.verify import Tally, verify
-    from tq.system import RealClock
 
     log_setup.silence()
     clock = RealClock()
@@ -146,7 +140,6 @@ class _Progress:
 
 
 def _print_report(env: CliEnv, tally: Tally) -> None:
-    from tq.sim.verify import CHECKS
 
     last_seed = tally.first_seed + max(0, tally.runs - 1)
     clusters = f"{pluralize(tally.runs, 'cluster')} of {tally.nodes} nodes"

@@ -1,7 +1,5 @@
 """``tq web``: serve the web UI and the HTTP API in a separate process."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from typing import Annotated
@@ -13,6 +11,15 @@ from tq.cli.base import Brokers, get_env, reports_errors
 from tq.cli.console import print_message
 from tq.cli.options import shared
 from tq.errors import ConfigError
+lazy from tq.client.base import brokers_default
+lazy from tq.config import HttpSection, parse_address, split_commas
+lazy from tq.net.embedded.directory import check_queue
+lazy from tq.net.embedded.foreign_queue import forbid_on_foreign_queue
+lazy from tq.net.embedded.shared_broker import block_on, get_broker
+lazy from tq.observability import log_setup
+lazy from tq.protocol.addresses import is_embedded, parse, parse_userinfo
+lazy from tq.util.queue_directory import ADMIN_KEY
+lazy from tq.web.server import Settings, main
 
 DEFAULT_ADDRESS = f"127.0.0.1:{limits.PORT_HTTP}"
 
@@ -113,11 +120,6 @@ def web(
 
     Example: tq web --brokers broker1:7379,broker2:7379 --host tq.example
     """
-    from tq.config import HttpSection, split_commas
-    from tq.observability import log_setup
-    from tq.protocol.addresses import parse_userinfo
-    from tq.web.server import Settings, main
-
     if log_format == "json":
         log_setup.redirect_output_to_json()
     cert, key = _check_tls_files(cert_file, key_file, "--cert-file and --key-file") or (None, None)
@@ -175,13 +177,6 @@ def web(
 
 def _open_embedded_queue(brokers: str | None, *, has_visitor_key: bool) -> str | None:
     """Start an embedded queue's broker, and return the path of its admin key. Return None for other addresses."""
-    from tq.client.base import brokers_default
-    from tq.net.embedded.directory import check_queue
-    from tq.net.embedded.foreign_queue import forbid_on_foreign_queue
-    from tq.net.embedded.shared_broker import block_on, get_broker
-    from tq.protocol.addresses import is_embedded, parse
-    from tq.util.queue_directory import ADMIN_KEY
-
     if not is_embedded(address := parse(brokers or brokers_default())[0][0]):
         return None
     if has_visitor_key:
@@ -206,8 +201,6 @@ def _check_tls_files(cert_file: Path | None, key_file: Path | None, options: str
 
 def _open_listener(address: str) -> socket.socket:
     """Listen on ``address``. Raises ``ConfigError`` if it is invalid or unavailable."""
-    from tq.config import parse_address
-
     try:
         host, port = parse_address("--listen", address)
     except ValueError as error:

@@ -1,9 +1,7 @@
 """The ``--workflow`` option of ``tq cancel`` and ``tq retry``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 import typer
 
@@ -17,10 +15,9 @@ from tq.cli.output.task_details import format_members
 from tq.client.whole_workflows import find_workflow, get_root_id
 from tq.errors import InvalidState, NotFound, TqError, WaitTimeout
 from tq.util.quantities import pluralize
-
-if TYPE_CHECKING:
-    from tq.client.operations.workflows import WorkflowInfo
-    from tq.client.sync_client import Client
+lazy from tq.client.models import Changed
+lazy from tq.client.operations.workflows import WorkflowInfo
+lazy from tq.client.sync_client import Client
 
 POLL_S: Final = 0.2
 
@@ -114,7 +111,6 @@ class WorkflowCommand:
         print_result_rows(self._env, self._output, list(map(self._build_row, self._ids)), ("id", "workflow", "state"))
 
     def _build_row(self, id: str) -> dict[str, Any]:
-        from tq.client.models import Changed
 
         outcome = self._lookup_errors.get(id) or self._outcomes[self._roots[id]]
         row = render.to_json(Changed(id, outcome) if isinstance(outcome, str) else Changed(id, None, outcome))

@@ -1,7 +1,5 @@
 """``tq worker``: run a worker."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Mapping
@@ -16,6 +14,8 @@ from tq.cli.console import print_message
 from tq.cli.numbers import make_integer_parser
 from tq.cli.options import app_argument, shared
 from tq.cli.startup import permanent_imports
+lazy from tq.contrib.outbox.tables import open_database
+lazy from tq.contrib.outbox.worker_relay import open_worker_relay
 
 
 def register(app: typer.Typer) -> None:
@@ -186,14 +186,11 @@ def run(
 def _prepare_relay(option: str | None) -> Callable[..., Any]:
     """Return the factory of the worker's outbox relay. A Django project has one without the option."""
     if option:
-        from tq.contrib.outbox.tables import open_database
-
         open_database(option)  # Report an invalid address before the slow import of the app. This does not connect.
 
     def open_relay(app: Any, connection: dict[str, Any]) -> Any:
         if option is None and not hasattr(app, "open_worker_outbox"):
             return None
-        from tq.contrib.outbox.worker_relay import open_worker_relay
 
         return open_worker_relay(option, app, connection)
 

@@ -1,7 +1,5 @@
 """Resolves the ``MODULE[:APP]`` argument, and relates the brokers that the app specifies to those of the command."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -4,10 +4,8 @@ Queues are created implicitly: one can be paused, configured or served before it
 therefore not an error. It is usually a typo, though, so commands warn about it and suggest the closest known name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import typer
 
@@ -16,9 +14,7 @@ from tq.cli.base import CliEnv
 from tq.cli.queue_choice import DEFAULT_QUEUE
 from tq.errors import TqError
 from tq.util.suggest import find_closest, find_similar_types
-
-if TYPE_CHECKING:
-    from tq.client.sync_client import Client
+lazy from tq.client.sync_client import Client
 
 COMPLETION_TIMEOUT_S = 0.4
 """The timeout of each completion request. A completion makes at most two, while the user waits."""

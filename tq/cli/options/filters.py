@@ -4,13 +4,11 @@ A task must match all given options. ``--state`` can be repeated and also accept
 time (``--ended-since``, ``--older-than``) match only finished tasks.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import re
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import attrs
 import typer
@@ -22,10 +20,7 @@ from tq.cli.numbers import make_integer_parser
 from tq.cli.options import completion
 from tq.errors import NotFound
 from tq.model.enums import KEY_STATUSES, STATE_GROUPS, STATE_NAMES
-
-if TYPE_CHECKING:
-    from tq.client.sync_client import Client
-
+lazy from tq.client.sync_client import Client
 
 ID_DIGITS = 32
 PREFIX_DIGITS_MIN = 4

@@ -1,7 +1,5 @@
 """Generates command-line options from the field definitions in ``task_options.py`` and ``admin_options.py``."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Iterable, Mapping

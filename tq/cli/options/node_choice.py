@@ -1,20 +1,21 @@
 """Selects the stopped node on which ``tq restore`` and ``tq compact`` work."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - A field's type must stay unloaded.
 
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import Annotated, NamedTuple
 
 import typer
 
 from tq import portability
 from tq.cli.base import EXIT_USAGE, fail
-
-if TYPE_CHECKING:
-    from tq.config import Config
+lazy from tq.config import Config, load
+lazy from tq.net.embedded.directory import resolve_queue
+lazy from tq.protocol.addresses import is_embedded
+lazy from tq.util.queue_directory import USERS_LOCK, BrokerRecord, QueueDirectory
 
 EmbeddedQueue = Annotated[
     str | None,
@@ -35,11 +36,6 @@ class Node(NamedTuple):
 
 def choose_node(config: Path | None, address: str | None, environ: Mapping[str, str]) -> Node:
     """Return the node that the options select, or else the environment. Exits if there is none."""
-    from tq.config import load
-    from tq.net.embedded.directory import resolve_queue
-    from tq.protocol.addresses import is_embedded
-    from tq.util.queue_directory import BrokerRecord
-
     if config is not None and address is not None:
         fail("--config and --brokers both select a data directory. Pass only one of them", EXIT_USAGE)
     if address is None and (config is not None or environ.get("TQ_NODE__DATA_DIR")):
@@ -59,8 +55,6 @@ def choose_node(config: Path | None, address: str | None, environ: Mapping[str, 
 @contextmanager
 def exclude_applications(data_dir: str) -> Iterator[None]:
     """If the directory is an embedded queue, exit if it is in use, and make new users wait until the block ends."""
-    from tq.util.queue_directory import USERS_LOCK, QueueDirectory
-
     if not os.access(os.path.join(data_dir, USERS_LOCK), os.W_OK):  # The command reports an inaccessible directory.
         yield
         return

@@ -4,8 +4,6 @@ Handlers can accept any bytes. Tasks defined with ``@app.task`` expect a JSON ob
 the dot in their name (``module.function``).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys
@@ -17,6 +15,7 @@ from tq.cli.base import EXIT_USAGE, fail
 from tq.cli.console import print_message
 from tq.errors import PayloadTooLarge
 from tq.util.confusables import find_confusable
+lazy from tq.util.user_files import decode_text
 
 JSON = "application/json"
 READ_BYTES_MAX = 8 * limits.PAYLOAD_BYTES_MAX
@@ -101,7 +100,6 @@ def _strip_bom(data: bytes) -> bytes:
     """Convert JSON with a byte-order mark to plain UTF-8. Return any other data unchanged."""
     if not data.startswith(BYTE_ORDER_MARKS):
         return data
-    from tq.util.user_files import decode_text
 
     try:
         text = decode_text(data)

@@ -1,7 +1,5 @@
 """Options that several commands declare identically."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Prints the outcome of retrying, purging or cancelling tasks by ID."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Prints the progress of a long copy to standard error."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

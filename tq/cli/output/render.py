@@ -4,13 +4,11 @@ JSON and YAML represent bytes as ``{"text": ...}`` if they are UTF-8, and otherw
 Unix timestamps in JSON and YAML, UTC timestamps in a pipe, and relative times on a terminal.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import sys
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import typer
 
@@ -18,9 +16,9 @@ from tq.cli import times
 from tq.cli.base import CliEnv, Format
 from tq.cli.console import can_encode, echo, echo_fields, escape_line, print_message, sanitize, sanitize_json, wrap_text
 from tq.model.views import AttemptError
-
-if TYPE_CHECKING:
-    from tq.cli.output.table import Column
+lazy from tq.cli.output import yaml_text
+lazy from tq.cli.output.table import Cell, Column, lay_out
+lazy from tq.client.to_json import to_json_value
 
 Row = dict[str, Any]
 
@@ -70,8 +68,6 @@ VALUE_CELLS_MAX = 400
 def print_document(value: Any, output: Format) -> None:
     """Print one JSON or YAML document."""
     if output is Format.YAML:
-        from tq.cli.output import yaml_text
-
         text = yaml_text.dump(value)
         echo((text if can_encode(text) else yaml_text.dump(value, ascii=True)).rstrip("\n"))
     else:
@@ -236,8 +232,6 @@ def to_json(value: Any, name: str = "") -> Any:
     Bytes become ``{"text": ...}`` or ``{"base64": ...}``. For a single field, pass its ``name``, because a fencing
     token is recognized by its name and converted specially.
     """
-    from tq.client.to_json import to_json_value
-
     return to_json_value(value, bytes_to_json, name)
 
 
@@ -253,8 +247,6 @@ def _print_table(
     unshortened: Collection[str],
 ) -> None:
     """Print a table that fits ``width`` columns and ``lines_max`` lines, and report what it hides."""
-    from tq.cli.output.table import Cell, lay_out
-
     visible_rows = rows if lines_max is None else rows[: max(1, lines_max - 1)]
     cells = [[Cell(*_format_terminal_cell(env, name, row.get(name))) for name in names] for row in visible_rows]
     columns = [_build_column(name, [row.get(name) for row in visible_rows], unshortened) for name in names]
@@ -307,7 +299,6 @@ def _apply_style(env: CliEnv, text: str, style: str | None) -> str:
 
 
 def _build_column(name: str, values: Sequence[Any], unshortened: Collection[str]) -> Column:
-    from tq.cli.output.table import Column
 
     is_number = all(
         isinstance(value, (int, float)) and not isinstance(value, bool) for value in values if value is not None

@@ -1,7 +1,5 @@
 """Short descriptions of the values that ``tq stats`` shows."""
 
-from __future__ import annotations
-
 import re
 
 DESCRIPTIONS = {

@@ -5,8 +5,6 @@ columns are hidden, starting with the last one. The first column holds an ID or 
 shortened or hidden here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,10 +1,8 @@
 """Fetches and prints what ``tq status`` shows besides a task's fields: a group's members, steps and stored values."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tq.cli import times
 from tq.cli.base import CliEnv, Format
@@ -13,10 +11,9 @@ from tq.cli.output import render
 from tq.errors import NotFound
 from tq.model.enums import STATE_NAMES
 from tq.model.task_spec import JSON
-
-if TYPE_CHECKING:
-    from tq.client.operations.values import StoredValue
-    from tq.client.sync_client import Client
+lazy from tq.client.operations.steps import StepPager
+lazy from tq.client.operations.values import StoredValue
+lazy from tq.client.sync_client import Client
 
 GROUP_FIELDS = (
     "id",
@@ -61,8 +58,6 @@ def format_members(members: dict[str, int]) -> str:
 
 def fetch_steps(client: Client, id: str) -> list[Any]:
     """Fetch a task's whole step history, page by page. It is empty if the task has no steps."""
-    from tq.client.operations.steps import StepPager
-
     pager = StepPager()
     with suppress(NotFound):  # The ID is a group's, or the task was purged.
         while pager.has_more:

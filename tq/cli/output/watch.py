@@ -5,8 +5,6 @@ output is one line per refresh, and YAML one document. An unreachable broker is 
 often watch in order to see a cluster recover.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

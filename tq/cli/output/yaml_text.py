@@ -3,8 +3,6 @@
 PyYAML quotes strings that 1.1 would read as numbers. 1.2 also reads ``1e5``, ``08`` and ``0o17`` as numbers.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

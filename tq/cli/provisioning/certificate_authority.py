@@ -1,7 +1,5 @@
 """Creates a cluster's CA and issues node certificates. Keys use ECDSA P-256, which is widely supported and fast."""
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 from typing import Final

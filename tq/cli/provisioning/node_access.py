@@ -5,23 +5,20 @@ A crash in between would leave files that the broker cannot read, and a symbolic
 give away the link's target.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+from typing import IO, Any, Final, NamedTuple, NoReturn
 
 import typer
 
 from tq import errors, portability
 from tq.cli.base import EXIT_FAILED, EXIT_INTERRUPTED, CliEnv, fail
-
-if TYPE_CHECKING:
-    from tq.config import Config
+lazy from tq.config import Config, is_strictly_local
+lazy from tq.util.queue_directory import IDENTITY, USERS_LOCK
 
 REPORT_BYTES_MAX: Final = 1 << 20
 
@@ -42,8 +39,6 @@ def _build_access_options(settings: Config, addresses: list[str], env: CliEnv) -
     Values that are set in the environment are left out. The admin key is included only if the connection uses TLS or
     stays on this machine.
     """
-    from tq.config import is_strictly_local
-
     options: dict[str, Any] = {}
     if settings.accepts_client_tls and not env.environ.get("TQ_CA_FILE"):
         # The node has a separate certificate for clients, which a public CA may have signed. The client therefore
@@ -106,7 +101,6 @@ def as_owner(folder: str) -> Iterator[None]:
 
 
 def _find_other_owner(folder: str) -> _Owner | None:
-    from tq.util.queue_directory import IDENTITY, USERS_LOCK
 
     if os.geteuid() == 0:
         for name in (".", IDENTITY, USERS_LOCK):  # A volume can belong to root although the broker's files do not.

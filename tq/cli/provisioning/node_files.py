@@ -3,8 +3,6 @@
 A single node can be converted into the first node of a cluster, keeping its ID, data and settings.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

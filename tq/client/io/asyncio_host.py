@@ -4,8 +4,6 @@ This lets one task enter the client's ``async with`` block and another task exit
 lifecycle hooks of web servers do. trio has no standalone tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextvars import Context

@@ -4,13 +4,11 @@ Subclasses define how each effect is performed. ``sync_driver`` and ``async_driv
 uses its simulated cluster. All of them run every operation in the same way.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Any
 
 from tq.client.calls import Call, RequestFactory, Subscription
-from tq.client.effects import AwaitReply, Effect, Operation, Pause, SendRequest, StartRequest, Subscribe, T
+from tq.client.effects import AwaitReply, Effect, Operation, Pause, SendRequest, StartRequest, Subscribe
 from tq.errors import TqError
 from tq.util.suggested_commands import address_commands
 
@@ -23,7 +21,7 @@ class Runner(ABC):
         """The address of the broker that was tried most recently, or None."""
         return None
 
-    def run(self, operation: Operation[T]) -> T:
+    def run[T](self, operation: Operation[T]) -> T:
         """Run a client operation (a generator that yields I/O requests), and return its result.
 
         The result of each I/O request is sent back into the generator, and a ``TqError`` is raised inside it. Broker
@@ -112,7 +110,7 @@ class AsyncRunner(ABC):
         """The address of the broker that was tried most recently, or None."""
         return None
 
-    async def run(self, operation: Operation[T]) -> T:
+    async def run[T](self, operation: Operation[T]) -> T:
         """Run a client operation (a generator that yields I/O requests), and return its result."""
         started_calls: list[Call] = []
         try:

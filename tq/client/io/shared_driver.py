@@ -4,8 +4,6 @@ The operation runs on the coroutine's event loop, and the blocking client's I/O 
 then wakes the coroutine through the loop. Nothing belongs to one loop, so nothing must be opened or closed with it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -12,8 +12,6 @@ A ``Retry`` without ``max_attempts`` had five attempts up to 0.14.0, so a task t
 matched with those too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 from uuid import UUID

@@ -8,7 +8,7 @@ It would also delete a failed refund's dependencies, without which the refund ca
 examines the tasks first, and purges by ID if it must keep any.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - `lazy_frozen` reads the annotations at import.
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence

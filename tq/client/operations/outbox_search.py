@@ -1,7 +1,5 @@
 """Keeps a cancellation from reporting that a task does not exist, while it is still in a framework's outbox."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Generator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Bulk forms of the requests that take only one task. They overlap their round trips."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 

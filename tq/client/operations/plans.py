@@ -1,7 +1,5 @@
 """Sends one request of a workflow, which the broker either applies at once or stores as part of a plan."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tq.client.calls import RequestFactory

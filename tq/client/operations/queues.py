@@ -1,9 +1,6 @@
 """Client methods that pause, resume and configure queues."""
 
-from __future__ import annotations
-
-import enum
-from typing import Any, Final
+from typing import Any
 
 from tq.client import decode
 from tq.client.effects import Operation
@@ -17,14 +14,8 @@ from tq.model.task_options import Field
 from tq.protocol import messages as m
 from tq.util.seconds import Seconds
 
-
-class Unset(enum.Enum):
-    """The marker for an omitted argument. None cannot serve, because it resets a setting to its default."""
-
-    UNSET = "unset"
-
-
-UNSET: Final = Unset.UNSET
+UNSET = sentinel("UNSET")
+"""The marker for an omitted argument. None cannot serve, because it resets a setting to its default."""
 
 
 class QueueOperations(BaseOperations):
@@ -67,18 +58,18 @@ class QueueOperations(BaseOperations):
         self,
         queue: str,
         *,
-        max_length: int | Unset | None = UNSET,
-        timeout: Seconds | Unset | None = UNSET,
-        expires_in: Seconds | Unset | None = UNSET,
-        result_ttl: Seconds | Unset | None = UNSET,
-        retry: Retry | Unset | None = UNSET,
-        finished_keep: Seconds | Unset | None = UNSET,
-        dead_keep: Seconds | Unset | None = UNSET,
-        rate: str | Unset | None = UNSET,
-        concurrency: int | Unset | None = UNSET,
-        key_rate: str | Unset | None = UNSET,
-        key_concurrency: int | Unset | None = UNSET,
-        wait_max: Seconds | Unset | None = UNSET,
+        max_length: int | UNSET | None = UNSET,
+        timeout: Seconds | UNSET | None = UNSET,
+        expires_in: Seconds | UNSET | None = UNSET,
+        result_ttl: Seconds | UNSET | None = UNSET,
+        retry: Retry | UNSET | None = UNSET,
+        finished_keep: Seconds | UNSET | None = UNSET,
+        dead_keep: Seconds | UNSET | None = UNSET,
+        rate: str | UNSET | None = UNSET,
+        concurrency: int | UNSET | None = UNSET,
+        key_rate: str | UNSET | None = UNSET,
+        key_concurrency: int | UNSET | None = UNSET,
+        wait_max: Seconds | UNSET | None = UNSET,
         by: str | None = None,
         request_timeout: Seconds | None = None,
     ) -> Operation[QueueSettings]:

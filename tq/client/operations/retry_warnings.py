@@ -1,7 +1,5 @@
 """Warns the caller of a retry about consequences that it may not intend."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.util.quantities import pluralize

@@ -7,8 +7,6 @@ Claims are numbered. If a response is lost, the claim is repeated with the same 
 still held from it. A session therefore never holds a task without being informed.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Sequence

@@ -9,8 +9,6 @@ reads are limited in size, a malformed message is treated as an ordinary payload
 never pickle.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, Final

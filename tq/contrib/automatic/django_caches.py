@@ -4,8 +4,6 @@ Django keeps these objects in context variables, which end with each attempt. A 
 attempt at a time, so there are never more sets than concurrent attempts and step threads.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

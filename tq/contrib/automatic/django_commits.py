@@ -5,8 +5,6 @@ killed while a hook is blocked. Hooks are therefore registered here, so that the
 The references are weak, because Django signals a rollback only by dropping its hooks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps

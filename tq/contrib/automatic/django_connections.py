@@ -1,7 +1,5 @@
 """Checks and closes the database connections of steps and handler threads."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sized
 from contextlib import suppress

@@ -6,8 +6,6 @@ A command can load a project from its ``manage.py``. Only that script can find t
 a command that does nothing else.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import os

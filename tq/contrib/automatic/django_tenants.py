@@ -12,8 +12,6 @@ uvicorn loads Django inside its event loop, so every request inherits the same o
 have been selected by any request. A connection that was created after the request started belongs to that request.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext

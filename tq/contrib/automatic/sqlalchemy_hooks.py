@@ -1,7 +1,5 @@
 """The hooks for SQLAlchemy, whose commit events may submit tasks."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from types import FrameType
 from typing import Final

@@ -1,9 +1,9 @@
 """Implements kombu's ``with producer.batch():``, which publishes many messages in few requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
+
+lazy from kombu.exceptions import BatchPublishError  # Added in kombu 5.7, together with batches.
 
 from tq.client.specs import TaskSpec
 from tq.errors import Conflict
@@ -50,7 +50,6 @@ class Batch:
         for item in results:
             if item.error is not None and not isinstance(item.error, Conflict):
                 # Raising the original error would make kombu retry with only the last message.
-                from kombu.exceptions import BatchPublishError  # Added in kombu 5.7, together with batches.
 
                 raise BatchPublishError(
                     f"tq rejected some messages of the batch. The first error was: {item.error}"

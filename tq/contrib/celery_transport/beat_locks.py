@@ -4,8 +4,6 @@ The cluster submits a stored message for each run of a schedule, so ``apply_asyn
 celery-once and celery-singleton take a lock there, which the task releases. Only a running beat can respect that lock.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import Callable, Mapping, Sequence

@@ -6,12 +6,12 @@ the chord immediately, so after a rollback the chord would wait forever. These c
 do on other brokers. Celery has no hook for them, so the methods are wrapped.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import wraps
 from typing import Any, Final
+
+lazy from celery.app.task import Task
 
 from tq.client.operations.outbox import use_outbox
 
@@ -25,7 +25,6 @@ def exempt_continuations() -> None:
     """
     if "celery.worker" not in sys.modules:
         return
-    from celery.app.task import Task
 
     for name in _METHODS:
         original = getattr(Task, name)

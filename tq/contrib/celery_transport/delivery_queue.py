@@ -1,7 +1,5 @@
 """A queue that passes deliveries from the threads that fetch them to the thread that drains the connection."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections import deque

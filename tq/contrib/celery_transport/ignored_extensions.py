@@ -1,7 +1,5 @@
 """Finds the parts of a Celery app that only Celery's own worker uses, so that ``tq worker --celery`` can name them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

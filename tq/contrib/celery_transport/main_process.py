@@ -8,8 +8,6 @@ The worker requests processes over a control socket. Each process has another so
 its exit code. The main process dies with the worker, and its children die with it.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

@@ -5,8 +5,6 @@ Celery's task name becomes the task type and Celery's ID the task ID, so that ``
 the names that users know. The broker holds a task with an ETA until it is due.
 """
 
-from __future__ import annotations
-
 import datetime
 import uuid
 from contextvars import ContextVar

@@ -6,8 +6,6 @@ instead, and the worker stores them before it counts that member. They are there
 however long the rows have waited.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 from weakref import WeakValueDictionary
 

@@ -4,8 +4,6 @@ Celery reads the state of every parent, one at a time, before the timeout starts
 The parents of a chord's body are all parts of the chord, so a large chord would overrun any timeout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import nullcontext
 from typing import Any

@@ -4,8 +4,6 @@ The responder is a thread of the worker process, so it keeps responding while al
 shutdown. It also receives ``revoke(terminate=True)``. Other remote control commands get no response.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

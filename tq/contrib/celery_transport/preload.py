@@ -4,8 +4,6 @@ Airflow publishes each batch from new child processes, within a short timeout. E
 import, which takes several times as long as the publish. No Celery hook can import it when an app is created.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 from typing import Final

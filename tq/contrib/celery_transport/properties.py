@@ -4,8 +4,6 @@ Celery turns every unknown option of ``apply_async`` into a message property, wh
 ``request.properties``. Like Redis, tq delivers those that have a JSON form, and rejects a message with any other.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from kombu.exceptions import EncodeError

@@ -1,12 +1,12 @@
 """Keeps the replays of a durable task from sending a Celery task again."""
 
-from __future__ import annotations
-
 import sys
 from functools import cache
 from typing import Final
 
 from tq.util.submission_log import get_submission_logger
+lazy from tq.durable.context import context_outside_step
+lazy from tq.durable.operations.wrong_calls import refuse
 
 log: Final = get_submission_logger("tq.contrib.under_celery.replays")
 
@@ -18,8 +18,6 @@ def check_replays(name: object) -> None:
     """
     if "tq.durable.context" not in sys.modules:  # A process that only uses Celery must not load tq's worker.
         return
-    from tq.durable.context import context_outside_step
-    from tq.durable.operations.wrong_calls import refuse
 
     if (context := context_outside_step()) is None or (step_log := context.step_log) is None:
         return

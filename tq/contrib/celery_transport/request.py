@@ -4,8 +4,6 @@ It records on the delivery what the message cannot show: whether the task is ack
 it has finished. A task's own ``Task.Request`` class is mixed with this one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

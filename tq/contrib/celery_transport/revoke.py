@@ -5,14 +5,13 @@ that ID. The brokers reject the row when it arrives, whichever version the relay
 task could start.
 """
 
-from __future__ import annotations
-
 import logging
 import uuid
 from collections.abc import Mapping
 from typing import Any, Final
 
 from kombu.serialization import loads
+lazy from celery import current_app
 
 from tq import limits
 from tq.client.operations.outbox import use_outbox
@@ -103,8 +102,6 @@ def _submit_placeholder(client: Client, id: uuid.UUID) -> None:
 
     Several queues are tried, because the API key may be restricted to some of them.
     """
-    from celery import current_app
-
     declared = [name for name, queue in list(DECLARED_QUEUES.items()) if not queue.is_transient]
     for queue in dict.fromkeys([*declared, current_app.conf.task_default_queue, REVOKED_TYPE]):
         try:

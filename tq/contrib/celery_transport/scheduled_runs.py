@@ -7,8 +7,6 @@ that message and records in ``HEADER`` what it would have reported. The worker r
 Each SDK is imported only if the application has loaded it.
 """
 
-from __future__ import annotations
-
 import sys
 import uuid
 from collections.abc import Collection, Iterator, Mapping
@@ -17,6 +15,10 @@ from typing import Any, Final
 
 from celery import Celery, signals
 from celery.schedules import crontab
+lazy from opentelemetry import context, propagate, trace
+lazy from sentry_sdk.crons import capture_checkin
+lazy from sentry_sdk.integrations.celery.beat import _get_monitor_config
+lazy from sentry_sdk.utils import match_regex_list
 
 from tq.runtime.capability import Capability
 
@@ -41,7 +43,6 @@ def untraced() -> Iterator[None]:
     if not _is_instrumented():
         yield
         return
-    from opentelemetry import trace
 
     # Parent-based samplers, which are the default, drop the children of a span that is not sampled.
     with trace.use_span(trace.NonRecordingSpan(trace.SpanContext(1, 1, is_remote=False))):
@@ -77,9 +78,6 @@ def _build_monitor(entry: Any) -> dict[str, Any] | None:
 
 def _describe_monitor(name: str, schedule: Any, app: Celery, excluded: list[str] | None) -> dict[str, Any] | None:
     """Convert a schedule with Sentry's private functions, so that the monitor is the same with either scheduler."""
-    from sentry_sdk.integrations.celery.beat import _get_monitor_config
-    from sentry_sdk.utils import match_regex_list
-
     if match_regex_list(name, excluded):
         return None
     config = _get_monitor_config(schedule, app, name)
@@ -152,8 +150,6 @@ def _on_task_prerun(task: Any, task_id: str, **_arguments: object) -> None:
 
 def _record_publish_span(task: Any, task_id: str, submitted_ms: int) -> dict[str, str]:
     """Record the span that beat would have recorded when publishing, and return its context as headers."""
-    from opentelemetry import context, propagate, trace
-
     attributes = {"celery.action": "apply_async", "celery.task_name": task.name, "messaging.message.id": task_id}
     attributes["messaging.destination"] = (task.request.delivery_info or {}).get("routing_key") or ""
     at_ns = submitted_ms * 1_000_000
@@ -183,6 +179,4 @@ def check_in(monitor: Mapping[str, Any], status: str) -> None:
     Nothing is sent unless Sentry's Celery integration is active with ``monitor_beat_tasks=True``.
     """
     if _get_sentry_integration() is not None:
-        from sentry_sdk.crons import capture_checkin
-
         capture_checkin(monitor[SLUG], monitor[CHECK_IN], status, monitor_config=monitor[CONFIG])

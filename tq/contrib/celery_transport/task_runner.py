@@ -8,8 +8,6 @@ The worker imports this module, which finds the app through an environment varia
 process (``main_process.py``).
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The soft limit raises in the task, and the hard limit ends the process.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable, Iterator

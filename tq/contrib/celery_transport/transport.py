@@ -14,8 +14,6 @@ Celery does not notice a lost connection. The tq client finds another broker, re
 resumes claiming. Celery gets an error only if that takes longer than the client's timeout.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import uuid
@@ -27,6 +25,8 @@ from weakref import WeakKeyDictionary
 from kombu.exceptions import ChannelError
 from kombu.transport import virtual
 from kombu.utils.url import as_url
+lazy from celery.signals import worker_init
+lazy from celery.worker import strategy
 
 from tq.client.clock import SteadyClock
 from tq.client.operations.outbox import current_outbox
@@ -43,6 +43,9 @@ from tq.contrib.celery_transport.pubsub import Publisher, Subscriber, TransientM
 from tq.contrib.celery_transport.queues import DECLARED_QUEUES, DURABLE_QUEUE
 from tq.contrib.celery_transport.worker_hooks import is_in_task
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError
+lazy from tq.contrib.celery_transport import scheduled_runs
+lazy from tq.contrib.celery_transport.request import create_request_cls
+lazy from tq.version import VERSION
 
 __all__ = ["Channel", "Transport"]
 
@@ -203,7 +206,6 @@ class Transport(virtual.Transport):
         return info
 
     def driver_version(self) -> str:
-        from tq.version import VERSION  # Reading the package metadata would slow down the first publish.
 
         return VERSION
 
@@ -307,8 +309,6 @@ def _prepare_worker_hooks() -> None:
     if "celery.app.trace" in sys.modules:  # Celery runs every task through this module.
         _install_worker_hooks()
     elif "celery" in sys.modules:
-        from celery.signals import worker_init
-
         worker_init.connect(_install_worker_hooks)
 
 
@@ -318,10 +318,5 @@ def _install_worker_hooks(**_signal_arguments: object) -> None:
     Every task gets tq's extension of Celery's ``Request`` class, even if it declares its own class. That lets tq find a
     running task in order to stop it. Scheduled runs are also reported to Sentry and OpenTelemetry.
     """
-    from celery.worker import strategy
-
-    from tq.contrib.celery_transport import scheduled_runs
-    from tq.contrib.celery_transport.request import create_request_cls
-
     strategy.create_request_cls = create_request_cls
     scheduled_runs.install()

@@ -9,8 +9,6 @@ Two alternatives were rejected. An import in the user's code is easily forgotten
 ``.pth`` file would run in every Python program.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kombu.transport import TRANSPORT_ALIASES

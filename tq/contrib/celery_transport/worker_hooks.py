@@ -1,13 +1,14 @@
 """Hooks into Celery's worker, to find out which task types it can run and to stop running tasks."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 from weakref import WeakValueDictionary
+
+lazy from celery import current_task
+lazy from celery.worker.consumer import Consumer
 
 from tq import limits
 from tq.client.models import CancelRequest
@@ -48,7 +49,6 @@ def is_celery_consumer(worker: object) -> bool:
     """Return whether ``worker`` is Celery's own task consumer, and not a custom consumer or an event receiver."""
     if "celery.worker.consumer" not in sys.modules:
         return False
-    from celery.worker.consumer import Consumer
 
     return isinstance(worker, Consumer)
 
@@ -61,7 +61,6 @@ def is_in_task() -> bool:
     """
     if "celery" not in sys.modules:
         return False
-    from celery import current_task
 
     return bool(current_task) and not (current_task.request.called_directly or current_task.request.is_eager)
 

@@ -6,8 +6,6 @@ settings to the alias's app, on which the project declares its tasks. Only a cha
 backend can neither redirect another's tasks nor close its client.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """The Django app configuration, which provides ``manage.py tq_worker`` and enables the outbox."""
 
-from __future__ import annotations
-
 import sys
 
 from django.apps import AppConfig
@@ -11,6 +9,10 @@ from django.db.models.signals import post_migrate, pre_migrate
 
 from tq.client.operations.outbox_search import OUTBOX_SEARCHES
 from tq.contrib.automatic.django_tenants import note_request_start
+lazy from tq.contrib.django.celery_outbox import patch_celery
+lazy from tq.contrib.django.checks import check_outbox_table, check_tenant_outboxes
+lazy from tq.contrib.django.default_outbox import find_in_outbox, note_migration
+lazy from tq.contrib.django.outbox import install_outbox
 
 
 class TqConfig(AppConfig):  # type: ignore[misc]
@@ -22,11 +24,6 @@ class TqConfig(AppConfig):  # type: ignore[misc]
         """Enable the transactional outbox for tq's submissions and for Celery's ``delay_on_commit``, once Django has
         started.
         """
-        from tq.contrib.django.celery_outbox import patch_celery
-        from tq.contrib.django.checks import check_outbox_table, check_tenant_outboxes
-        from tq.contrib.django.default_outbox import find_in_outbox, note_migration
-        from tq.contrib.django.outbox import install_outbox
-
         install_outbox()
         if find_in_outbox not in OUTBOX_SEARCHES:
             OUTBOX_SEARCHES.append(find_in_outbox)

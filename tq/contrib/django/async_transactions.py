@@ -6,8 +6,6 @@ This module tracks each thread's connections, so a submission can detect such a 
 thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator

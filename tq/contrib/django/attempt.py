@@ -1,7 +1,5 @@
 """One attempt of a Django task, as Django's signals and ``TaskContext`` present it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from traceback import format_exception

@@ -4,8 +4,6 @@ Celery implements both with ``transaction.on_commit``, which publishes after the
 is reachable then. It has no hook for this, so the two methods of ``DjangoTask`` are wrapped.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import wraps
@@ -27,7 +25,7 @@ def patch_celery() -> None:
     if "celery" not in sys.modules and getattr(settings, "TQ_OUTBOX", None) is None:
         return
     try:
-        from celery.contrib.django.task import DjangoTask
+        from celery.contrib.django.task import DjangoTask  # noqa: PLC0415 - It can fail.
     except ImportError:  # Celery is not installed, or is older than 5.4 and does not have these methods.
         return
     for name, immediate in _IMMEDIATE_METHODS.items():

@@ -3,8 +3,6 @@
 A worker also runs the checks of declarations.
 """
 
-from __future__ import annotations
-
 import sys
 import weakref
 from collections.abc import Collection, Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@ Django's own hooks survive ``savepoint_rollback``, cannot be registered while au
 for a rollback. Django sends no signal for these events either, so this module wraps the connection's methods.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
@@ -14,6 +12,7 @@ from typing import Any, Final
 
 import attrs
 from django.db import DEFAULT_DB_ALIAS
+lazy from django.db.backends.base.base import BaseDatabaseWrapper as Connection
 
 from tq.util.submission_log import get_submission_logger
 
@@ -160,7 +159,6 @@ def _log_abandonment(alias: str) -> None:
 @cache
 def watch_transactions() -> None:
     """Wrap the methods of Django's connections that end a transaction or a part of it, or that run its hooks."""
-    from django.db.backends.base.base import BaseDatabaseWrapper as Connection
 
     def follow(name: str, react: Callable[..., object]) -> None:
         """After the method ``name``, call ``react`` with the transaction's record, the result and the arguments."""

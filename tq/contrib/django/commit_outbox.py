@@ -1,7 +1,5 @@
 """An outbox in memory, whose requests a commit hook sends. It serves tests, and projects that turn the table off."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import cycle

@@ -7,8 +7,6 @@ A transaction that cannot write, or that belongs to another database, keeps its 
 rows only if the brokers do not accept them after the commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import nullcontext, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Sends the tasks of a transaction right after its commit, and leaves those that no broker accepts to the relays."""
 
-from __future__ import annotations
-
 import enum
 from contextlib import suppress
 from functools import partial

@@ -6,8 +6,6 @@
 The broker is asked first whenever that is safe, because only its response identifies a duplicate or a conflict.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Finds a project's tasks. Django's task framework keeps no registry of them."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from importlib import import_module

@@ -3,8 +3,6 @@
 Examples are a killed child process, a cancellation, a thread that ignores its timeout, and an error in middleware.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import deque

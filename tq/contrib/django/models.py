@@ -1,7 +1,5 @@
 """The outbox tables as Django models, for ``migrate``. The columns match ``tq/contrib/outbox/tables.py``."""
 
-from __future__ import annotations
-
 from django.db import models
 
 

@@ -1,7 +1,5 @@
 """Inserts and searches outbox rows through a Django connection. The ORM would use the current thread's instead."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Collection, Iterator
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Keeps Django tests away from real brokers, whose workers would run its tasks on another database."""
 
-from __future__ import annotations
-
 import sys
 import warnings
 from typing import Final
@@ -15,6 +13,8 @@ from tq.calls.interfaces import AppInterface
 from tq.client.operations.outbox import current_outbox
 from tq.errors import ConfigError
 from tq.util.submission_log import get_submission_logger
+lazy from tq.app.embedded.active_runs import RUNS
+lazy from tq.app.embedded.run import is_same_queue
 
 REJECTION: Final = (
     "cannot submit a task from a test without a test broker, because a real worker would run it outside the test's "
@@ -41,8 +41,6 @@ def warn_if_testing_web_ui(app: App) -> None:
     if not is_testing():
         return
     # A process that only submits tasks does not need these modules.
-    from tq.app.embedded.active_runs import RUNS
-    from tq.app.embedded.run import is_same_queue
 
     run = RUNS.get(app)
     # The brokers in the settings take precedence over the directory that a test passes to `embedded`.

@@ -1,7 +1,5 @@
 """Finds the thread that is waiting in ``async_to_sync`` for the caller. asgiref has no public interface for that."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import Executor

@@ -5,8 +5,6 @@ has its own loaders, so it also watches. A translation restarts the worker, beca
 without discarding the language of every running task.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Tasks are discovered in the ``tasks`` module of each app, and in any module that
 ``AppConfig.ready`` imports.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import django

@@ -16,8 +16,6 @@ session or connection. In Django, the ``TQ_OUTBOX`` setting makes the block unne
 To read the code, start with ``writer.py`` and ``relay.py``.
 """
 
-from __future__ import annotations
-
 from tq.contrib.outbox.relay import Relay
 from tq.contrib.outbox.tables import create_tables, statements
 from tq.contrib.outbox.writer import outbox

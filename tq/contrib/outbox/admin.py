@@ -1,7 +1,5 @@
 """The operations of ``tq outbox`` and ``manage.py tq_outbox``: show the status, retry or drop rows, and run a relay."""
 
-from __future__ import annotations
-
 import re
 import signal
 from collections.abc import Mapping

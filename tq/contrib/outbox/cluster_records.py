@@ -7,8 +7,6 @@ A record is a row of ``tq_outbox_relay`` whose ID is a negative hash of the addr
 releases ignore it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Looks into an outbox for ``tq doctor`` and ``tq explain``, because the brokers cannot see its rows."""
 
-from __future__ import annotations
-
 import threading
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Builds the rows of the outbox table, and inserts them through a database cursor."""
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Detects a transaction that the outbox has begun and that has no other write, because nothing may commit it."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing, suppress
 from typing import Any, Final

@@ -5,8 +5,6 @@ relay of an earlier release therefore never wait for it. Relays are equivalent i
 in the same cluster. Each such group has one row in ``tq_outbox_relay``.
 """
 
-from __future__ import annotations
-
 from tq.contrib.outbox.database import Database
 from tq.contrib.outbox.relay_lease import HOLDER_CHARS_MAX, LEASE_MS, build_insert, hash_to_id
 from tq.system import RealClock

@@ -4,8 +4,6 @@ The connection may lead to a pooler such as PgBouncer, which lends the same serv
 two transactions. The relay therefore leaves no session state: no SET, no LISTEN and no prepared statements.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -4,8 +4,6 @@ Most URLs mean the same to both. Where they differ, a URL with which libpq can c
 example, a "+" in a parameter is literal, although SQLAlchemy reads it as a space.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Final

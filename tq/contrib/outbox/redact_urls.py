@@ -4,8 +4,6 @@ A password with an unescaped delimiter is parsed as part of the host, port or da
 their errors. Masking the parsed password is therefore not enough: such addresses are rejected without being quoted.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from itertools import takewhile

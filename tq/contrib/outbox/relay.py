@@ -19,8 +19,6 @@ has sent rows, and slows down gradually while it finds none. While the table is 
 relays polls it (``polling_lease.py``). That relay also reports the table's state to the brokers.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

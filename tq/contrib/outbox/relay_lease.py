@@ -5,8 +5,6 @@ that names no cluster, and two of them must not do so concurrently. A busy holde
 a relay whose rows are being skipped writes its name into row 2. The holder then hands over between two batches.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Writes outbox rows through a SQLAlchemy session or connection."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

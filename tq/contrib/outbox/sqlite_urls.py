@@ -1,7 +1,5 @@
 """Finds the file of an SQLite URL, which may have SQLAlchemy's parameters and escapes, without importing SQLAlchemy."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Final

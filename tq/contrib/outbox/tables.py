@@ -1,7 +1,5 @@
 """The outbox tables, and opening the database that holds them."""
 
-from __future__ import annotations
-
 import os
 import re
 import sqlite3

@@ -1,7 +1,5 @@
 """``Steps``, the capability that makes tq a durable execution engine for Pydantic AI."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, Awaitable, Callable, Collection, Sequence
 from typing import Any
 from weakref import WeakValueDictionary

@@ -5,8 +5,6 @@ stored as a list of one message, and a tool result as ``[tag, data]``. Data that
 ``_EXTRAS``, which it ignores. Only the tag ``"record"`` is new. It is used for outcomes that 0.3.0 cannot represent.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ task it must stay equal to the key of tq 0.3.0. The second key is the step's pos
 matches after the instructions, the model or a timestamp in the messages have changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The toolset that runs each tool call of an agent run as a step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -21,8 +21,6 @@
 The attributes of other objects are deliberately not searched, because they often lead to credentials.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Mapping

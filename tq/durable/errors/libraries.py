@@ -1,7 +1,5 @@
 """Finds the data of errors that is not in ordinary attributes. No library is imported."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """The packed form of an error, ``[class path, arguments, attributes]``, which workers of every release can read."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from operator import is_

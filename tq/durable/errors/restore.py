@@ -1,7 +1,5 @@
 """Rebuilds a step's error from its record. ``describe.py`` lists the nodes of the details."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The objects and classes that replace those parts of a step's error that cannot be rebuilt."""
 
-from __future__ import annotations
-
 import copy
 import re
 from abc import ABCMeta

@@ -23,8 +23,6 @@ A history keeps the rules with which it began, because workers of different vers
   unused, and a step's error is stored only once the function has handled it.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import attrs

@@ -1,7 +1,5 @@
 """The rules of a step history: what a task's declaration decides about it, and how large it may become."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

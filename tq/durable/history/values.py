@@ -16,8 +16,6 @@ would make the step's error final, so that no retry could run that step again.
 All state is guarded by the step log's lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ and the next step's start record therefore usually share a request, and neither 
 may be called from any thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

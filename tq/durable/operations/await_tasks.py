@@ -8,10 +8,8 @@ A wait that fails or times out is recorded like a step's error, once the task fu
 that record, because the awaited task may have been retried or may have finished in the meantime.
 """
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tq import limits
 from tq.attempt.outcomes import is_futile
@@ -72,9 +70,7 @@ from tq.serialization.list_types import runtime_result_hint
 from tq.util.event_loop import current_loop_library
 from tq.util.running_task import unrecorded_clock
 from tq.util.seconds import Seconds, as_optional_seconds
-
-if TYPE_CHECKING:
-    from tq.client.models import TaskInfo
+lazy from tq.client.models import TaskInfo
 
 _DEFINITIVE_REASONS: Final = frozenset(reason.name.lower() for reason in IMMEDIATE_UNDO_REASONS)
 _COPIES_END_AT_BYTES: Final = limits.STEP_LOG_BYTES_MAX * 3 // 4

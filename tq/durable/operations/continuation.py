@@ -14,12 +14,10 @@ The worker warns if the end of the run cancels a step. It also warns if an async
 branch that has received a signal, ends in a wait for anything but a signal.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tq import limits
 from tq.attempt.outcomes import Continuation, ContinueRequest
@@ -37,9 +35,6 @@ from tq.durable.replay.sequencer import CHECK
 from tq.durable.replay.warnings import warn_cut_off, warn_late_signal
 from tq.model.enums import RUN_HEADER
 from tq.util.event_loop import current_loop_library, current_loop_task
-
-if TYPE_CHECKING:
-    from tq.durable.context import DurableContext
 
 FINISH_MS_MAX: Final = 30_000  # How long branches may go on after the function has ended.
 FINISH_IDLE_MS: Final = 250  # How long a branch may await something that is not durable between two steps.

@@ -1,12 +1,12 @@
 """The effects that durable tasks need besides client calls: flushing the step log, sleeping and yielding."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
+
+lazy import anyio
 
 from tq.calls.effects import Effect
 from tq.durable.replay.step_log import StepLog
@@ -31,7 +31,6 @@ def despite_cancellation(effect: Effect[Any], timeout_s: float) -> Effect[Any]:
     """
 
     async def shielded() -> Any:
-        import anyio  # Blocking programs need not pay for this import.
 
         with suppress(TqError), anyio.move_on_after(timeout_s, shield=True):
             return await effect.arun()

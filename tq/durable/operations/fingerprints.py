@@ -14,14 +14,12 @@ Any custom codec may be a cipher, so the hash of its values is always sealed (``
 encoded without the options of ``JsonCodec`` for these hashes, so that those can change while tasks are unfinished.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from hashlib import blake2b
 from itertools import product
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tq import limits
 from tq.calls.definition import TaskCall
@@ -38,9 +36,7 @@ from tq.serialization.json_options import KEY_FORM, KEY_FORM_WITH_DEFAULTS, VALU
 from tq.serialization.set_order import IS_SEED_FIXED, ModelCache, SetOrder, ordering_sets
 from tq.system import RealRandom
 from tq.util.running_task import unrecorded_clock
-
-if TYPE_CHECKING:
-    from tq.durable.replay.step_log import StepLog
+lazy from tq.durable.replay.step_log import StepLog
 
 Combine = Callable[[list[bytes]], bytes]
 

@@ -12,7 +12,7 @@ each try of a step has a ``Ledger`` of those drops, which is checked before ever
 - What the cycle collector frees does not count, because it runs at arbitrary times and in other tasks.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - A field's type must stay unloaded.
 
 import sys
 import weakref

@@ -3,9 +3,7 @@
 The public classes call the durable operations, so the operations depend on these protocols instead of on the classes.
 """
 
-from __future__ import annotations
-
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from tq.calls.definition import Definition
 from tq.calls.effects import Effects
@@ -46,10 +44,7 @@ class HandleInterface(Protocol):
     def name_and_result_hint(self) -> tuple[str] | tuple[str, Any]: ...
 
 
-H_co = TypeVar("H_co", bound=HandleInterface, covariant=True)
-
-
-class WorkflowInterface(Protocol[H_co]):
+class WorkflowInterface[H: HandleInterface](Protocol):
     """Task calls that have not been submitted yet. ``Workflow`` documents the members."""
 
     @property
@@ -69,7 +64,7 @@ class WorkflowInterface(Protocol[H_co]):
 
     def new_ids(self) -> list[str]: ...
 
-    def handle_for(self, submitted: list[Submitted]) -> H_co: ...
+    def handle_for(self, submitted: list[Submitted]) -> H: ...
 
 
 AnyWorkflow = WorkflowInterface[HandleInterface]

@@ -7,8 +7,6 @@ A joining wait has the key and the record of a submission, with the ID of the ex
 the history: it needs no rule for old histories, and workers of earlier releases can continue a new one.
 """
 
-from __future__ import annotations
-
 from tq.client.ids import to_bytes
 from tq.durable.context import DurableContext
 from tq.durable.operations.interfaces import AnyWorkflow, HandleInterface, WorkflowInterface

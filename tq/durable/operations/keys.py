@@ -3,8 +3,6 @@
 These keys are stored in step records. If their inputs changed, unfinished tasks would repeat their steps.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """``patched``, ``history_size`` and ``Value.set``: calls that store a record for replays, but never wait."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq import limits

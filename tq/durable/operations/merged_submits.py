@@ -7,8 +7,6 @@ The merged request is only a shortcut. A member without a clear acceptance sends
 the response as usual. That cannot create a second task, because the ID is derived from the call.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from contextlib import suppress

@@ -8,13 +8,11 @@ Before a retry, the function is replayed once only to check that it still makes 
 is the *retry check* (``is_verifying_code``). ``entries.py`` explains ``step_log.is_checked``.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final
 
 import attrs
 
@@ -69,11 +67,8 @@ from tq.serialization.typed_json import materialize
 from tq.util.event_loop import current_loop_library
 from tq.util.running_task import unrecorded_clock
 from tq.verdicts import Stopped, parts_of
+lazy from tq.durable.replay.step_log import StepLog
 
-if TYPE_CHECKING:
-    from tq.durable.replay.step_log import StepLog
-
-T = TypeVar("T")
 _NONE_HINTS: Final = (None, type(None), Any)
 _EXACT_TYPES: Final = (int, str, bool)  # The default codec reads these back as they were.
 UNDO_RETRY: Final = Retry(max_attempts=25)
@@ -590,7 +585,7 @@ class DurableOperation(Call):
                 extras |= stored_defaults.take_argument_extras(self.step_log, record)
             self.step_log.append_record(record, None, False, extras, is_start=True)
 
-    def perform(self, effects: Effects[T]) -> Effects[T]:
+    def perform[T](self, effects: Effects[T]) -> Effects[T]:
         """Run the operation's work, record any error, and deliver the outcome in this operation's turn."""
         self._started_ms = self.step_log.now_ms
         try:

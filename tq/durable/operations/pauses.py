@@ -5,15 +5,13 @@ of the history, so each distinct error appends one note. A try that fails in the
 record would reset the pause's backoff, and would eventually fill the history.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import traceback
 from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from tq.attempt.logger import warn
 from tq.attempt.outcomes import error_message, format_traceback
@@ -28,11 +26,9 @@ from tq.model.divergence import Cause, Divergence
 from tq.model.enums import RUN_HEADER
 from tq.model.key_errors import is_key_conflict, is_key_mistake
 from tq.verdicts import Fatal, Stopped, Verdict, parts_of
-
-if TYPE_CHECKING:
-    from tq.durable.replay.call_sites import CallSite
-    from tq.durable.replay.matching import Call
-    from tq.durable.replay.step_log import StepLog
+lazy from tq.durable.replay.call_sites import CallSite
+lazy from tq.durable.replay.matching import Call
+lazy from tq.durable.replay.step_log import StepLog
 
 ERROR_EVENT: Final = "task pauses because of an error"
 _LIBRARY_DIRECTORIES: Final = frozenset({"site-packages", "dist-packages"})

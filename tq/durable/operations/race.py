@@ -5,8 +5,6 @@ immediately. A losing candidate therefore records and consumes nothing. A winnin
 so that it cannot also win a concurrent race.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol

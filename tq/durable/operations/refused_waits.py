@@ -7,11 +7,9 @@ The broker tries a paused task again and again. Such a try calls a function that
 have changed.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import Final, NoReturn
 
 from tq.attempt.programming_errors import misplaced_call_error
 from tq.calls.effects import Effects, client_call
@@ -29,9 +27,7 @@ from tq.util.running_task import CURRENT_STEP
 from tq.util.seconds import Seconds, as_optional_seconds
 from tq.verdicts import Fatal, Stopped
 lazy from tq.durable.replay.call_sites import current_site
-
-if TYPE_CHECKING:
-    from tq.durable.replay.step_log import StepLog
+lazy from tq.durable.replay.step_log import StepLog
 
 PAUSES_MAX: Final = 10_000  # For each task type. Beyond it, the pause that has gone longest without a try is forgotten.
 _CAUSES_IN_CODE: Final = (

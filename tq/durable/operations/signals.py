@@ -17,8 +17,6 @@ A signal that cannot be decoded pauses the task (``tq/durable/operations/pauses.
 skips it, it gets a record of its own, so that its value is not lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any, Final, NamedTuple

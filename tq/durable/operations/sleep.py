@@ -1,7 +1,5 @@
 """``sleep``, the durable timer."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Generator, Sequence
 from datetime import datetime, timedelta
 from functools import partial

@@ -3,8 +3,6 @@
 Outside a worker, a step calls its function and stores nothing. ``tq/app/step.py`` has the decorator.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys
@@ -12,7 +10,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context as Variables
 from contextvars import copy_context
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from tq.attempt.charges import charges_of
 from tq.attempt.programming_errors import misplaced_call_error
@@ -38,9 +36,6 @@ from tq.util.libraries import list_hooks
 from tq.util.running_task import CURRENT_STEP, OWN_STEP_LOG, is_worker, unrecorded_clock
 from tq.util.seconds import Seconds
 from tq.verdicts import Stopped
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class BaseStep[**P, R]:
@@ -225,7 +220,7 @@ class BaseStep[**P, R]:
         return value
 
 
-class BlockingStep(BaseStep[P, R]):
+class BlockingStep[**P, R](BaseStep[P, R]):
     """A step that wraps a ``def`` function."""
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -291,7 +286,7 @@ class BlockingStep(BaseStep[P, R]):
         return self(*args, **kwargs)
 
 
-class AwaitedStep(BaseStep[P, R]):
+class AwaitedStep[**P, R](BaseStep[P, R]):
     """A step that wraps an ``async def`` function."""
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:

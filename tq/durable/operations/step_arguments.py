@@ -7,8 +7,6 @@ Only plain data is copied. An argument that contains anything else, such as a cl
 ``self``, the task's resources, and the objects of tq and Pydantic AI, which are meant to be shared.
 """
 
-from __future__ import annotations
-
 import copy
 import enum
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -19,7 +17,7 @@ from inspect import GEN_CREATED, getattr_static, getgeneratorstate, unwrap
 from itertools import chain, islice
 from operator import is_, length_hint
 from types import GeneratorType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tq.durable.operations.keys import digest
 from tq.durable.operations.pauses import pause_at_changed_value
@@ -27,16 +25,14 @@ from tq.durable.replay.call_sites import CallSite
 from tq.serialization.pydantic_models import is_model
 from tq.serialization.roundtrip import field_names
 from tq.verdicts import Fatal
-
-if TYPE_CHECKING:
-    from tq.durable.replay.step_log import StepLog
+lazy from tq.durable.replay.step_log import StepLog
 
 SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 PATH_CHARS_MAX: Final = 200
 RESOURCE_PARTS_MAX: Final = 100  # The attributes or items of each resource that count as resources too.
 _MAPPINGS: Final = (dict, defaultdict, OrderedDict, Counter)
 _SHARED_PACKAGES: Final = ("tq", "pydantic_ai")
-_UNSET: Final = object()
+_UNSET = sentinel("_UNSET")
 
 
 class _NotData(Exception):

@@ -6,13 +6,11 @@ only together with a *prepaid* charge for the step's limits, which the replayed 
 Nothing here writes a step record, so a deploy can add or remove limits without pausing any task.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import attrs
 
@@ -35,7 +33,6 @@ from tq.errors import StaleFence, TqError, Unsupported
 from tq.serialization.custom_codecs import is_default
 from tq.verdicts import Stopped
 
-T = TypeVar("T")
 REQUEST_MS_MAX: Final = 1_000  # How long the broker may hold one request.
 RETRY_MS: Final = 50  # The pause after a request that the broker did not hold.
 
@@ -179,7 +176,7 @@ class StepLimits:
     def _sleep_until(self, until_ms: int) -> Effects[None]:
         yield pause(self._step_log, max(0, until_ms - self._step_log.now_ms) / 1000)
 
-    def _wait_for(self, handoff: Handoff[T]) -> Effect[Any]:
+    def _wait_for[T](self, handoff: Handoff[T]) -> Effect[Any]:
         return Effect(partial(handoff.wait, self._context), handoff.await_value)
 
     def _check_open(self) -> None:

@@ -12,8 +12,6 @@ After ``pause_on`` has paused the task, the count stays, so that each try of the
 raises an error that does not match, the tries from before the pause no longer count.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Awaitable, Callable
@@ -51,6 +49,7 @@ from tq.util.running_task import CURRENT_TRY
 from tq.util.seconds import Seconds
 from tq.util.warn_once import OnceLogger
 from tq.verdicts import Stopped
+lazy from tq.attempt.interrupt import interrupt, release_leaked_locks
 
 MESSAGE_CHARS_MAX: Final = 1_000  # Of the error message that is stored with a failed try.
 _BLOCKED_STEPS: Final = OnceLogger()
@@ -332,8 +331,6 @@ class _StepThread(threading.Thread):
         The thread is listed in ``_abandoned`` until it exits, which limits the number of blocked threads. A thread that
         never started has no ``ident`` and needs no interrupt.
         """
-        from tq.attempt.interrupt import interrupt, release_leaked_locks  # Only workers need ctypes.
-
         with self._exit_lock:
             if self._has_returned:
                 return False

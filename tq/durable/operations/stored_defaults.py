@@ -6,15 +6,13 @@ default therefore stores it in an extra field, which older workers ignore.
 A changed default of the task's own parameter is only reported, because it is part of the function's code.
 """
 
-from __future__ import annotations
-
 import enum
 import sys
 from collections import OrderedDict, deque
 from collections.abc import Container, Iterable, Iterator, Mapping
 from datetime import tzinfo
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tq import limits
 from tq.calls.definition import Definition
@@ -35,9 +33,7 @@ from tq.serialization.set_order import SetOrder, order_sets, ordering_sets
 from tq.util.credential_fields import has_credential
 from tq.util.running_task import unrecorded_clock
 from tq.util.warn_once import OnceLogger
-
-if TYPE_CHECKING:
-    from tq.durable.replay.step_log import StepLog
+lazy from tq.durable.replay.step_log import StepLog
 
 FIELDS_MAX: Final = 200  # Per record.
 TEXT_CHARS_MAX: Final = 60

@@ -4,8 +4,6 @@ Most tasks never call a step, so early submissions are only noted in memory. The
 The same path records a submission that was in flight while another branch called the first step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar

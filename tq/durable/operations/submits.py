@@ -11,8 +11,6 @@ Throughout this module, ``by`` is the running task whose group the workflow join
 earlier run has recorded the call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NoReturn

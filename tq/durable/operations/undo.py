@@ -4,8 +4,6 @@ That result is in another task's step log, which no longer changes. Each compens
 so long ones are indexed once per process.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from tq import limits

@@ -15,8 +15,6 @@ Invariants:
   suspended again without reading what woke it. During an outage, the broker does that check when it returns.
 """
 
-from __future__ import annotations
-
 import heapq
 import sys
 import threading

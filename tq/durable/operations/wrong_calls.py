@@ -1,11 +1,9 @@
 """Stops a task at a call that would skip or repeat work, such as a direct call of a task."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
+from typing import Any, Final, NoReturn, cast
 
 from tq.attempt.logger import warn
 from tq.attempt.programming_errors import MISPLACED, misplaced_call_error
@@ -17,10 +15,7 @@ from tq.errors import InvalidState
 from tq.util.running_task import CURRENT_STEP
 from tq.util.warn_once import OnceLogger
 from tq.verdicts import Stopped
-lazy from tq.durable.replay.call_sites import current_site
-
-if TYPE_CHECKING:
-    from tq.durable.replay.call_sites import CallSite
+lazy from tq.durable.replay.call_sites import CallSite, current_site
 
 _OLD_MISTAKES: Final = OnceLogger()
 

@@ -20,8 +20,6 @@ Rejected alternatives: retrying each step in place, or postponing every call tha
 a declined card again before ``except Declined`` can react.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 import threading

@@ -22,8 +22,6 @@ A branch that was cancelled has also seen the cause, which may be a sibling's fa
 pending errors are recorded with its cancellation. Otherwise a replay would wait forever to be cancelled.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 import threading

@@ -5,8 +5,6 @@ Every timer that the function has set outside its steps counts as a timeout, unl
 a library's housekeeping. A form of timeout that tq has never seen therefore costs a worker slot, but is not lost.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import sys

@@ -4,8 +4,6 @@ Such a function was cancelled in code outside its steps, for example in a loop t
 ``supervisor.py`` does the same for an ``async def`` function.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any, Final

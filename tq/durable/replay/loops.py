@@ -5,8 +5,6 @@ do not count, because they do not run on replay. Trio reports ready tasks to an 
 shows its ready callbacks. A loop that hides them is given a fixed number of iterations instead.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Iterator

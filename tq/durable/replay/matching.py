@@ -5,8 +5,6 @@ looser rules apply only to calls that are still unmatched when the function is b
 takes precedence.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Collection

@@ -21,8 +21,6 @@ Invariants:
 All state is guarded by the step log's lock.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import sys

@@ -1,7 +1,5 @@
 """Protects cleanup calls from a cancelled scope of trio or anyio, which would cancel everything that they await."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The errors and cancellations that steps and waits have raised during one call of a task function."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable, Iterator
 from itertools import compress

@@ -4,8 +4,6 @@ Such an error does not pass through tq, so ``sys.monitoring`` is the only way to
 every exception that is raised in another context.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -7,8 +7,6 @@ that awaits something other than tq or another coroutine gets a limited time.
 The supervisor uses callbacks instead of a coroutine, which would count as a busy branch and delay suspensions.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable
 from contextvars import Context as Variables

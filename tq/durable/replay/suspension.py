@@ -12,8 +12,6 @@ for. A task that has only been waiting for ``Channel.suspend_after_ms`` is alway
 A step that is waiting for named limits counts as a sleep of unknown length.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence

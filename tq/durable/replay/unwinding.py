@@ -18,8 +18,6 @@ The function is cancelled in the way that its code expects:
   Nurseries still cancel their other tasks, whose cleanup ``shields.py`` protects.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterator

@@ -1,8 +1,6 @@
 """Logs the events that can surprise a task's author, but that a correct program can cause too."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tq.attempt.logger import get_log, warn
 from tq.attempt.state import AttemptState
@@ -11,10 +9,8 @@ from tq.errors import RemoteError
 from tq.model.views import AttemptError
 from tq.util.warn_once import OnceLogger
 from tq.verdicts import Fatal, RetryAfter, Snooze, deciding
-
-if TYPE_CHECKING:
-    from tq.durable.errors.restore import MissingClass
-    from tq.durable.history.rules import HistorySize
+lazy from tq.durable.errors.restore import MissingClass
+lazy from tq.durable.history.rules import HistorySize
 
 _FINAL_AFTER_READING: Final = OnceLogger()
 _MISSING_CLASSES: Final = OnceLogger()

@@ -4,8 +4,6 @@ The owner must gain nothing from that. Root therefore only connects to a running
 other file in the directory, runs no task, and imports no module that a stored task names.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

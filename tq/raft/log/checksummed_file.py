@@ -1,7 +1,5 @@
 """Small files that are replaced atomically. The format is a 4-byte magic value, a CRC-32C of the body, and the body."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from crc32c import crc32c

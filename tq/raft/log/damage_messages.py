@@ -1,7 +1,5 @@
 """Operator messages about lost, corrupt, outdated or foreign data directories, each with its remedy."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -11,8 +11,6 @@ conditions hold. Otherwise, they are corruption.
 The last two conditions do not apply to records that an interrupted truncation was removing (``segments.py``).
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import attrs

@@ -32,8 +32,6 @@ The layout, with offsets and lengths in bytes, is:
 The base entry precedes the segment's first record. It is in the previous segment or has been compacted.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Iterable

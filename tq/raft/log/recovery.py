@@ -7,8 +7,6 @@ first. Records that are not known to be durable are therefore rewritten in place
 space, because a node with a full disk must start before an operator can delete tasks.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 

@@ -11,8 +11,6 @@ While the event loop has nothing else to do, as on a follower without clients, m
 Only one job runs at a time. The thread touches only the job, and ``take`` returns the result to the event loop.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from queue import SimpleQueue

@@ -22,8 +22,6 @@ The layout, with offsets and lengths in bytes, is:
     26     vote in UTF-8, or empty for no vote
 """
 
-from __future__ import annotations
-
 import struct
 
 import attrs

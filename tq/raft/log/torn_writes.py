@@ -15,8 +15,6 @@ matches some flipped bit with a probability of 8n / 2^32, and the node then need
 The search is limited to single bits for that reason.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from crc32c import crc32c

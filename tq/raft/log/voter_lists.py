@@ -23,8 +23,6 @@ The formats are:
     raft/members  CRC-32C of the rest (4 bytes, little-endian), CBOR [index, voter ids, {id: record}]
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -57,8 +57,6 @@ Rejected alternatives:
   the third.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Collection

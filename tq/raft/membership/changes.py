@@ -27,8 +27,6 @@ Rejected alternatives:
   meantime, whereas an empty voter has promised nothing and is no worse than a failed one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 import attrs

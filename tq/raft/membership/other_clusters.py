@@ -5,8 +5,6 @@ of their own because older releases reject additional fields in the identity fil
 something to store.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import attrs

@@ -18,8 +18,6 @@ previous list is committed, so a leader's crash never leaves a change half finis
 - A voter is never removed automatically, because a failed node cannot be distinguished from a slow one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import attrs

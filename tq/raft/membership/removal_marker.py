@@ -6,8 +6,6 @@ additional fields in the identity file. The file names an incarnation, so it doe
 again.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.errors import StorageFailed

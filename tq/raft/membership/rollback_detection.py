@@ -18,8 +18,6 @@ wire format call the tokens "marks".
 A plain counter was rejected, because a copy that is restarted often enough would overtake it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from threading import Lock
 from typing import Any, Final

@@ -5,8 +5,6 @@ A connection can be reset or blocked by a firewall before it is accepted, and Li
 error belongs to the listener and is raised.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from typing import Final

@@ -13,8 +13,6 @@ The code REMOVED means that the receiver's removal is committed. OUTDATED means 
 its data directory.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq import limits

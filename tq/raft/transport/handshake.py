@@ -19,8 +19,6 @@ Rejected alternatives:
 - A password hash, which is unnecessary because the secret is random and not chosen by a person.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import hmac

@@ -9,8 +9,6 @@ closes the socket when ``is_closed`` is true. After a ProtocolError, it sends ``
 pushed to ``send_queue`` once ``peer`` is set.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -15,8 +15,6 @@ outcomes.
   after each attempt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

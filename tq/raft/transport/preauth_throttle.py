@@ -19,11 +19,9 @@ reconnect during a flood. A peer's address earns an exemption when this node rea
 A limit on the number of handshakes alone was rejected, because the sender can make each one cost from 0.4 ms to 4 ms.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import attrs
 import trio
@@ -47,8 +45,6 @@ WAIT_TIMEOUT_S: Final = 5.0
 
 REJECT_PAUSE_S: Final = 0.02
 """How long a listener pauses after it has closed connections above the rate limit."""
-
-T = TypeVar("T")
 
 
 @attrs.define(eq=False)
@@ -213,7 +209,7 @@ class PreauthTicket:
             self._is_metered = False
             self._budget.charge(self._spent_s - self._charged_s)
 
-    def measure(self, step: Callable[..., T], *arguments: Any) -> T:
+    def measure[T](self, step: Callable[..., T], *arguments: Any) -> T:
         """Call ``step``, and charge its CPU time if this connection is metered.
 
         ``step`` itself can start or end the metering, so the flag is checked both before and after the call.
@@ -227,7 +223,7 @@ class PreauthTicket:
                 self.spend(self._budget.cpu_time_s() - self._measuring_since_cpu_s)
 
 
-class Metered(Generator[Any, Any, T]):
+class Metered[T](Generator[Any, Any, T]):
     """An awaitable that wraps the coroutine ``work``, and charges the CPU time of each of its steps to a ticket."""
 
     def __init__(self, ticket: PreauthTicket, work: Coroutine[Any, Any, T]) -> None:

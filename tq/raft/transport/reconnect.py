@@ -10,8 +10,6 @@ A peer that closes connections immediately cannot cause a tight loop. Such conne
 peer's own backoff limits its inbound connections.
 """
 
-from __future__ import annotations
-
 from tq import limits
 from tq.system import Clock, Random
 

@@ -5,8 +5,6 @@ stopped. It must then expire: the status would blame it on the member of the sam
 replace that member's data directory with one that no longer exists.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import attrs

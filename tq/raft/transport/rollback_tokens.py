@@ -7,8 +7,6 @@ The message follows the node's IDENT frame. It has the form of a response to sta
 Nodes of the first release reject unknown messages, but ignore such a response.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import attrs

@@ -11,8 +11,6 @@ a peer that does not read cannot use unlimited memory.
 in the kernel's buffer.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -4,8 +4,6 @@
 own copy, without a task switch in between. A task sends any remainder with ``send_all``.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from functools import partial

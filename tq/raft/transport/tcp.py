@@ -1,7 +1,5 @@
 """The TCP driver for ``PeerTable``, which runs a node's peer connections with sockets and trio tasks."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Mapping
 from contextlib import aclosing

@@ -12,8 +12,6 @@ trio's SSLStream was rejected because its ``send`` is a coroutine, and because i
 certificate.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ batch    A batch has at most the declared size. An item completes if and only if
          and with that result. Neither a failure of its whole batch nor a crash makes it dead, unless it ran alone.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any

@@ -10,8 +10,6 @@ and must not be older than the last acknowledged one. A finished task loses its 
 retry may carry none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tq.sim.checkers.history_records import CheckpointWrite, History

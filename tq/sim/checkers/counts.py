@@ -4,8 +4,6 @@ These are the ``count``, ``early``, ``skipped``, ``duplicate`` and ``unique`` ru
 ``history_records.py`` defines the records and their fields.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from math import inf

@@ -1,7 +1,5 @@
 """Checks that every node derives the same responses, events, grants and state from each log entry."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Checks that group counters count every finished member exactly once."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -36,8 +36,6 @@ Each violation has one of these rule names:
     paused      No task is granted from a paused queue.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from collections.abc import Iterator

@@ -53,8 +53,6 @@ In the parsed records, ``start`` is when a request was sent, ``end`` is when its
 and ``index`` is the log index in that response. A *grant* is a lease on a task, and ``fence`` is its fencing token.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import Any

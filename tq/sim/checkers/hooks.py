@@ -7,8 +7,6 @@ In a simulation, one type is watched in all final states, all its workers declar
 the retention phase.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from uuid import UUID

@@ -6,8 +6,6 @@ A completed task never changes. A result that a worker received must therefore m
 leader or a worker failed in between.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tq.model.task_spec import ON_SUCCESS

@@ -13,8 +13,6 @@ resolutions and runs in order. ``workload/accounts.py`` has the actors. These ar
     continued   The runs of a task are numbered consecutively.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import Counter

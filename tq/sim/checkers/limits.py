@@ -10,8 +10,6 @@ Debounced tasks count as having an order key. After all tasks have finished, no 
 key (``find_leftover_limits``). In a simulation, all tasks with the same key specify the same limit.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection
 

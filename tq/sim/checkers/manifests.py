@@ -3,8 +3,6 @@
 The simulated versions have one task type, and differ only in its published timeout.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any

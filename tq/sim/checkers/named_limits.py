@@ -8,8 +8,6 @@
 In a simulation, all workers declare the same values, and operators override only the concurrency of keys.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fractions import Fraction

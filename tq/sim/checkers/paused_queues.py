@@ -8,8 +8,6 @@ A queue is certainly paused from the latest possible index of the pause to the e
 resume that certainly preceded the pause is ignored. Grants in the same entry as the pause may precede it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator

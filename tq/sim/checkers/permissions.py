@@ -1,7 +1,5 @@
 """Checks that the log has no command from a client that lacked permission for it (see ``workload/api_keys.py``)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from tq.errors import TqError

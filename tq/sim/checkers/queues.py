@@ -7,8 +7,6 @@
 The checker tracks queued and running tasks from events alone, independently of the state machine's counters.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

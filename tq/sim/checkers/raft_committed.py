@@ -1,7 +1,5 @@
 """Checks that committed entries are identical on all nodes, are never lost, and exist on every later leader."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tq.raft.commit_queue import Entry

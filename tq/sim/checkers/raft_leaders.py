@@ -1,7 +1,5 @@
 """Checks Raft's election safety property: each term has at most one leader."""
 
-from __future__ import annotations
-
 from tq.sim.checkers.violation import InvariantViolation
 
 

@@ -1,7 +1,5 @@
 """Checks Raft's log matching property: logs that share an index and term are identical up to that entry."""
 
-from __future__ import annotations
-
 from tq.raft.log.journal import Journal
 from tq.raft.log.voter_lists import is_membership_entry
 from tq.sim.checkers.violation import InvariantViolation

@@ -3,8 +3,6 @@
 This is the ``read`` rule.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

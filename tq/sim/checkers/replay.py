@@ -1,7 +1,5 @@
 """Checks reads and state digests by replaying all committed entries on a separate state machine."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol

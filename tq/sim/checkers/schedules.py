@@ -4,8 +4,6 @@ The schedule must have a fixed interval, allow overlapping runs, and use the def
 that are later than that period, as happens when log time jumps ahead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq import limits

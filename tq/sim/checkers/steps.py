@@ -7,8 +7,6 @@ task, so the rule holds across manual retries. Steps that are fetched after the 
 attempts.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

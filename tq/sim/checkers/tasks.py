@@ -1,7 +1,5 @@
 """The records of a history grouped by task, and the violation type that the history rules return."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import attrs

@@ -1,7 +1,5 @@
 """Checks that a broker responds in bounded time to every request that it has read, if it can write to the client."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tq import limits

@@ -6,8 +6,6 @@ Compensation must start immediately after a cancellation, a permanent failure or
 starts a day later, so either all steps or none may have been compensated. Only acknowledged steps are checked.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

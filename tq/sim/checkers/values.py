@@ -4,8 +4,6 @@ value    A task's values are the newest writes that were made under a running le
          only when it is first stored. A read returns the values at its index, which is at least its ``min_index``.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 These are the ``answer`` and ``asleep`` rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tq.model.enums import FINAL_STATES

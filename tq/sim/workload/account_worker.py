@@ -3,8 +3,6 @@
 An account's arguments are the ledger of its earlier runs, and its step history has the entries of the current run.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from typing import Any, Final

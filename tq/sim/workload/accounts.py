@@ -4,8 +4,6 @@
 in the end, because the operator retries those that were cancelled or are dead.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from typing import Any, Final

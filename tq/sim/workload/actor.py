@@ -1,7 +1,5 @@
 """The base class for simulated clients and workers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Actors that manage API keys, and that attempt operations which their keys do not permit."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tq.auth import api_keys

@@ -3,8 +3,6 @@
 ``checkers/batches.py`` and ``checkers/hooks.py`` check the resulting log.
 """
 
-from __future__ import annotations
-
 import itertools
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """An actor that subscribes to events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq.protocol import messages as m

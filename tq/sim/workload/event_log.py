@@ -1,7 +1,5 @@
 """The record of all applied events, against which subscriptions and listings are checked."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq.broker.broker import Broker

@@ -1,7 +1,5 @@
 """An actor that adds and removes nodes while the cluster is working."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.broker.offline import rebuild

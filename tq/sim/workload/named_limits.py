@@ -1,7 +1,5 @@
 """The actors that use named limits, for tasks and for steps. ``checkers/named_limits.py`` checks the resulting log."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import attrs

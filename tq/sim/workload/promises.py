@@ -3,8 +3,6 @@
 A promise may be completed before it is submitted, or twice with different results.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq.errors import from_wire

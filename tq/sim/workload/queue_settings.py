@@ -1,7 +1,5 @@
 """An actor that changes queue settings at random."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tq.errors import from_wire

@@ -1,7 +1,5 @@
 """An actor that reruns finished tasks as new tasks."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tq.errors import from_wire

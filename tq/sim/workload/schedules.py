@@ -1,7 +1,5 @@
 """An actor that manages a periodic task."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tq.errors import from_wire

@@ -1,7 +1,5 @@
 """The base class for workers whose attempts each consist of a sequence of requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 

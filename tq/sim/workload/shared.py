@@ -1,7 +1,5 @@
 """The state and constants that all actors share."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, Protocol
 

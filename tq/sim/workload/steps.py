@@ -1,7 +1,5 @@
 """Workload for durable steps: a worker stores the next step of a task, and sometimes resends an old one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

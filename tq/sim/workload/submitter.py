@@ -1,7 +1,5 @@
 """An actor that behaves like a client application."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq.errors import from_wire

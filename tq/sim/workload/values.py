@@ -1,7 +1,5 @@
 """The actors that write and follow stored values. ``checkers/values.py`` checks the log and the recorded reads."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import attrs

@@ -1,7 +1,5 @@
 """An actor that behaves like an unreliable worker."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import attrs

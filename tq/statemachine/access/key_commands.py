@@ -5,8 +5,6 @@ cannot revive it. The leader closes the key's sessions separately (``tq/broker/l
 because there can be many and one entry may do only a bounded amount of work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -4,8 +4,6 @@ Each key is stored in META as a CBOR array of the ``ApiKey`` fields. It has at m
 or its previous secret expires.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import attrs

@@ -6,8 +6,6 @@ The check is therefore repeated here. If it fails, nothing is submitted. The cli
 the leader's check gives the precise response. The same applies to a published queue that changes in between.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from tq.auth.permissions import QueueScope

@@ -4,8 +4,6 @@ Such a task's spec has no policy, and the number of its attempts is only in its 
 therefore do not depend on the default, and a stored task keeps the attempts with which it was created.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq import limits

@@ -24,8 +24,6 @@ A fallback session has no manifest, schedules, hooks or batch rules, and only of
 (``limits/limit_changes.py``). It therefore neither changes nor retires a declaration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 from itertools import chain
 from typing import Final

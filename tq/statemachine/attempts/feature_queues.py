@@ -7,8 +7,6 @@ A lane's number identifies it within its queue: it is the type's number plus one
 type's name, preceded by the features.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

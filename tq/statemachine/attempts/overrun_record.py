@@ -4,8 +4,6 @@ An overrun has one row under its session and fence. Each *resource* that it hold
 key of that row. A resource is one of the kinds below, followed by an ID.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -12,8 +12,6 @@ Rejected alternative: leaving the task running until its handler ends. A hung ca
 error, the task's hook and its alerts.
 """
 
-from __future__ import annotations
-
 from tq.model.enums import CRON_HEADER, Feature, State
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import overrun_record as record

@@ -19,8 +19,6 @@ worker returns the task unstarted. A task with an expiry is never prefetched: if
 not tell whether the task had started and must be finished, or had not and must still expire.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.model.enums import Feature, State

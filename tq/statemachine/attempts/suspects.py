@@ -15,8 +15,6 @@ Rejected alternatives:
 - Turns per queue or per lost worker. Suspects from different lines would meet on one worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

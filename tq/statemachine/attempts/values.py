@@ -8,8 +8,6 @@ that a write does not copy the other values. A task with values has the flag HAS
 the bulk paths of completion and purge.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from tq import limits

@@ -8,8 +8,6 @@ A batch competes with the session's other tasks at the position of its first ite
 prefetched. Its first item carries the whole charge for named limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator
 from typing import Final, NamedTuple
 

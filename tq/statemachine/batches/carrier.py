@@ -5,8 +5,6 @@ cancellation passes the role to another running item. The worker always settles 
 forwarding row leads from those to the current carrier.
 """
 
-from __future__ import annotations
-
 from tq.model import cbor
 from tq.model.named_limits import TASK_CHARGE
 from tq.statemachine.apply_context import ApplyContext

@@ -6,8 +6,6 @@ From then on it joins only batches of half the size. Only an item that ran alone
 Rejected alternative: halving after every error, which multiplies the calls to a service that is down.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tq.model.enums import EventKind

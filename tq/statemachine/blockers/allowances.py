@@ -14,8 +14,6 @@ therefore also considers its recent use.
 Rejected alternative: measuring each limit's throughput, which would add work to every grant.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cached_property
 from itertools import islice

@@ -1,7 +1,5 @@
 """Why a task that a cleanup needs is not making progress."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.limits import MINUTE_MS

@@ -9,8 +9,6 @@ Rejected alternative: exact counters, which would add work to every grant, and s
 opens with time.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple

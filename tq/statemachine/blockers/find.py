@@ -1,7 +1,5 @@
 """Finds the blockers of one pending task, by applying the checks that a claim applies. Nothing is written."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.model.batches import BatchRule

@@ -6,8 +6,6 @@ rule blocks a task, so an explanation cannot disagree with a claim. Blockers are
 To add a blocker, add a class here, return it from ``find.py``, and give it a clause in ``explanation/pending.py``.
 """
 
-from __future__ import annotations
-
 import attrs
 
 from tq.model.enums import Feature, State

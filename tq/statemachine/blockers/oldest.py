@@ -6,8 +6,6 @@ for as long as that task keeps waiting. The result is exact if one search covers
 bound, which finds a starving key within one pass over the keys.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ Subqueues have no counters, so only some heads are examined, and only the beginn
 remain unseen are divided between the almost unused keys and the blocked ones, according to what was seen of each.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Whether any worker can claim from a lane."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final
 

@@ -9,8 +9,6 @@ A listed child therefore need not exist. The index is derived from the step log,
 | awaiting_parent(child)                | the task's ID                     |
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.model import cbor, cleanup_rows

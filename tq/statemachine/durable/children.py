@@ -5,8 +5,6 @@ add the references (``references.py``) in the entry that accepts the submission.
 content, so repeating a submission with or without a parent is not a conflict.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -16,8 +16,6 @@ Rejected alternative: keeping everything for a fixed time. A busy task would kee
 sleeps for longer would lose all of them.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from tq import limits

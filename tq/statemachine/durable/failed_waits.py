@@ -5,8 +5,6 @@ that the next attempt repeats. Only a SETTLED_ROW may follow. The state machine 
 ``step_record.decode``.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tq import limits

@@ -11,8 +11,6 @@ A task without steps has nothing to replay, so it is handed over if a worker rej
 rejects them, the task is postponed and eventually dies, as it would without a fallback worker.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq import limits

@@ -4,8 +4,6 @@ The fix for a full history is code that continues as new. The interrupted iterat
 call, and needs more records to do so. Each retry adds a reserve, so that one retry without the fix does no harm.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq import limits

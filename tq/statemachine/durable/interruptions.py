@@ -8,8 +8,6 @@ A hold normally delays the start of a task's compensation (``undo.py``). A child
 interrupted after that start, so a hold during a cleanup postpones the compensations of children instead.
 """
 
-from __future__ import annotations
-
 from tq import limits
 from tq.model.enums import Reason, State
 from tq.model.task_spec import parse

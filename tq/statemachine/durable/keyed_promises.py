@@ -7,8 +7,6 @@
   few of the tasks that older releases stored without one, in the order of their IDs.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq import limits

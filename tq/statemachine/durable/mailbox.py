@@ -13,8 +13,6 @@ Invariants:
 | signal      | CBOR, the fields of ``Message``  |
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tq import limits

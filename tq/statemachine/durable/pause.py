@@ -20,8 +20,6 @@ Invariants:
   and applied if that try reports the same divergence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from hashlib import blake2b

@@ -3,8 +3,6 @@
 ``pause.py`` explains when the record is written and deleted.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from tq.model import cbor

@@ -3,8 +3,6 @@
 A long step history is copied over several log entries. ``step_copy.py`` does that and writes this record.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Final, NamedTuple

@@ -9,8 +9,6 @@ can expire or be cancelled, other tasks can depend on it, and durable tasks can 
   identified only by its ID, type and queue, and its other options may differ (see ``retention.content_hash``).
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tq import limits

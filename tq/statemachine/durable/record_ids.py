@@ -4,8 +4,6 @@ The state machine calls this code, so its result for a given record and log form
 does not use ``step_record.decode``, which gains fields over time.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq import limits

@@ -18,8 +18,6 @@ Only KEPT_FOR also blocks a manual purge. A record can name any ID, so it must n
 ``earlier_runs.py`` decides which references outlast continue-as-new.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from itertools import islice

@@ -16,8 +16,6 @@ Rejected alternatives:
   fixes to compatible ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

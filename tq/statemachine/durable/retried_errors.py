@@ -10,8 +10,6 @@ only repeated the previous failure, and whose own failure the next attempt has r
 The errors of such an attempt keep only their type.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 

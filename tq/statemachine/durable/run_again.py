@@ -17,8 +17,6 @@ being purged. A large step log is copied in slices instead (``step_copy.py``). O
 budget, later RUN_AGAIN commands in that entry get a retryable error.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 from uuid import UUID
 

@@ -12,8 +12,6 @@ Invariants:
   filler takes the place of each omitted one.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq import limits

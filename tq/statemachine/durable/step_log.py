@@ -31,8 +31,6 @@ because only workers that support steps can run it (``attempts/feature_queues.py
 over (``handover.py``) has a header even if it has no records.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby

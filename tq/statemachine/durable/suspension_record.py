@@ -4,8 +4,6 @@ The record is the CBOR array ``[fence, position, *body of the WAIT outcome]``. I
 that a repeated report can be recognized.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

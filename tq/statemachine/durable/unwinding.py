@@ -8,8 +8,6 @@ Only proof that no block is open spares a task this run, so that a doubt costs a
 worker gives that proof by reporting a suspension or a final failure as *settled*.
 """
 
-from __future__ import annotations
-
 from tq import limits
 from tq.model import step_record
 from tq.model.enums import Feature

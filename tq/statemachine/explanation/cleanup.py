@@ -4,8 +4,6 @@ The status covers the compensations of the task and of its unsuccessful descenda
 ``wait_for_cleanup``. It is derived on each request, because an operator can retry a failed compensation at any time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final, NamedTuple

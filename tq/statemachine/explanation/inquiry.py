@@ -1,7 +1,5 @@
 """``Inquiry``, which the parts of one explanation share, and the checks that apply to both tasks and groups."""
 
-from __future__ import annotations
-
 from typing import Final
 from uuid import UUID
 

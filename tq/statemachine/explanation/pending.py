@@ -1,7 +1,5 @@
 """The clauses about what keeps a task from starting: its blockers (``blockers/``), its queue and overruns."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import assert_never

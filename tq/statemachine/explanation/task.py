@@ -3,8 +3,6 @@
 Tasks that the caller may not see are not named.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final, cast

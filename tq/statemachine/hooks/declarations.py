@@ -13,8 +13,6 @@ queue looks like one that has scaled to zero, so its routes stay for as long as 
 declares them again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Any

@@ -8,8 +8,6 @@ A type whose hook was renamed has a second row, with the hook's latest names. A 
 submitted. Once no session declares that name, it is *orphaned*, and workers receive its calls under their own name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -18,8 +18,6 @@ Rejected alternatives:
   to the worker twice.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Final
 from uuid import UUID

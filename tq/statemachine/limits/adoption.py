@@ -4,8 +4,6 @@ Workers only add limits, so two versions of an app never undo each other's chang
 therefore have the limits of both.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tq import limits

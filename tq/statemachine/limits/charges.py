@@ -4,8 +4,6 @@ Every charge and open request has a row under its task's ID. ``end_lease`` delet
 of a task with named limits ends in ``tasks/transitions.py``, so no slot is lost however the lease ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from tq.model.named_limits import PREPAID_CHARGE, TASK_CHARGE, LimitKind, LimitUse

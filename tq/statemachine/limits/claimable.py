@@ -1,7 +1,5 @@
 """The gated lanes from which one claim may take tasks."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq import limits

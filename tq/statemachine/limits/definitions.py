@@ -6,8 +6,6 @@ unless a deploy has removed the limit from the code. It is then *retired*: it ke
 blocks and charges only where an operator has set an override.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Final

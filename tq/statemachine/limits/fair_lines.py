@@ -13,8 +13,6 @@ A line has a row for each priority, and a row with the last round of each fair k
 *epoch*, which invalidates the rows of its keys. Obsolete rows are deleted lazily.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple

@@ -16,8 +16,6 @@ those numbers, so tasks that were already queued take turns with the new ones.
 | queue, priority and key hash     | the round of the key's last task (u64). Deleted lazily once that round is over |
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.model.owners import owner_of

@@ -8,8 +8,6 @@ A *group* consists of the lanes and step requests of one queue with the same sha
 priority of their first ready task. At equal priority, the groups take turns, and queue order applies within a group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator
 from functools import lru_cache
 from hashlib import blake2b

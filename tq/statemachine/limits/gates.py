@@ -7,8 +7,6 @@ lanes are claimed, they close the limit again before the others get their turn. 
 Keyed limits give head starts too. They keep a head out of READY until its time has come (``key_limits.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 

@@ -6,8 +6,6 @@ they still run one at a time. A compensation that finishes gets the key's own ID
 turn like any other task.
 """
 
-from __future__ import annotations
-
 import struct
 from functools import lru_cache
 from typing import Final

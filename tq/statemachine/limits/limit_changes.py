@@ -4,8 +4,6 @@ A changed value keeps the unpaid debt and the pause. It applies to all keys imme
 moved in slices (the KEYS_SET timer).
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Final
 

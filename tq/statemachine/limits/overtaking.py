@@ -13,8 +13,6 @@ can be purged first, so a key stores the highest rank that has completed, for as
 | order key's ID | the number of such tasks (u64), and the highest rank that has completed since the first  |
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Computes how many of a queue's tasks may start now. ``queue_limits.py`` keeps the state that this reads."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import Final

@@ -13,8 +13,6 @@ Each rate-limited queue has one row in KEYS: the rate limiter's state (u64, ns),
 which is 0 if there is none.
 """
 
-from __future__ import annotations
-
 from tq.model.rates import Rate
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer

@@ -10,8 +10,6 @@ for its own delay, instead of waiting in the limit's queue. Until it is pending 
 it paused last. The row holds the end of the delay, after which any sleep has another cause.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq import limits

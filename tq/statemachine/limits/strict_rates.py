@@ -4,8 +4,6 @@ A limiter needs a burst to make up for starts that a claim has delayed. If the b
 could start six tasks in one second. A strict rate therefore earns its units more slowly, by one burst in each period.
 """
 
-from __future__ import annotations
-
 from tq.model.rates import Rate, StrictRate
 from tq.statemachine.log_formats import STRICT_RATES_FORMAT
 from tq.store import keys

@@ -4,8 +4,6 @@ A limit that blocks a lane or a request has a KEY_LIMIT timer for its opening, a
 Workers therefore never poll. While a limit stays open to all lanes, its lanes behave like ordinary ones.
 """
 
-from __future__ import annotations
-
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS
 from tq.statemachine.limits import key_limits

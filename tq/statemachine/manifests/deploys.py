@@ -8,8 +8,6 @@ A pool that imports extra modules and then stops looks like such a deploy. A ver
 queues that it served until its successor serves one of them (``Version.limits_left_by``).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from hashlib import blake2b
 from itertools import product

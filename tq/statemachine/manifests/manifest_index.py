@@ -1,7 +1,5 @@
 """The stored manifests, cached in memory, and the rules for which of them applies to a task."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 

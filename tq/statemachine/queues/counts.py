@@ -1,7 +1,5 @@
 """Task counters by queue, state and priority band."""
 
-from __future__ import annotations
-
 from tq.model.enums import State
 from tq.statemachine.table_scan import scan
 from tq.store import keys

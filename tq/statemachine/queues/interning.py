@@ -8,8 +8,6 @@ The in-memory maps are a cache of the NAMES table. They never need to be reverte
 creates a new state machine.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq import limits

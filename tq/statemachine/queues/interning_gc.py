@@ -12,8 +12,6 @@ The collector's progress is stored in META as the CBOR array ``[number, phase, l
 the entry that started it. A mark is that number stored beside a name, so marks never need to be cleared.
 """
 
-from __future__ import annotations
-
 import attrs
 
 from tq.model import cbor

@@ -11,8 +11,6 @@ A default applies only if the task omits the option. A task that explicitly pass
 Deduplication compares tasks as they were submitted, without the defaults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, cast
 

@@ -4,8 +4,6 @@ A paused queue grants nothing, but its running tasks continue and it accepts sub
 tasks are reported to the leader as newly ready, which wakes that many waiting claims.
 """
 
-from __future__ import annotations
-
 from tq import limits
 from tq.errors import InvalidRequest, TqError, Unsupported
 from tq.model.enums import EventKind

@@ -1,7 +1,5 @@
 """Restores the rows through which a task with ``wait_for_cleanup`` finds its children and continues its cleanup."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from tq.model import cbor

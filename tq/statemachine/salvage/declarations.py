@@ -1,7 +1,5 @@
 """Makes the definitions of limits, hooks and schedules agree with the sessions that declare them."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tq.model import cbor

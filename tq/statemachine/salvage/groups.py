@@ -1,7 +1,5 @@
 """Derives group records and memberships from each other. A group and its members both record the membership."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import chain

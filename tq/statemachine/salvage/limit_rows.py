@@ -3,8 +3,6 @@
 A limit whose counts change gets a timer that is already due, so that the state machine decides which tasks may start.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Makes sure that no plan creates a workflow with a gap, or waits for a work item that has been lost."""
 
-from __future__ import annotations
-
 from tq import limits
 from tq.errors import InvalidState, to_wire
 from tq.model import cbor

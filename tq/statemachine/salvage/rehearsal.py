@@ -1,7 +1,5 @@
 """Tests whether the state machine can continue with a repaired state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

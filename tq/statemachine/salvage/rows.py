@@ -1,7 +1,5 @@
 """The record of what a salvage could not derive, and the row operations that all repairs share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 import attrs

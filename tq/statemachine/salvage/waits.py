@@ -1,7 +1,5 @@
 """Restores the rows through which dependents, suspended tasks and completion hooks learn that they can start."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from tq import limits

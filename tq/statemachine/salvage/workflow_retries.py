@@ -1,7 +1,5 @@
 """Makes sure that no retry of a recorded workflow waits for a work item or timer that has been lost."""
 
-from __future__ import annotations
-
 from tq.model import cbor
 from tq.statemachine.commands import Timer
 from tq.statemachine.salvage.rows import Losses, add_if_missing, read_suffixes, read_tasks

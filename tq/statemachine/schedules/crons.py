@@ -29,8 +29,6 @@ and a next run time that cannot decrease even when the definition changes, becau
 become hourly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
 from typing import Any, Final, NamedTuple

@@ -8,8 +8,6 @@ Rejected alternative: ending a run that is waiting for a retry when the next one
 last attempt then cannot know that it is the last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

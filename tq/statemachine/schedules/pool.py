@@ -7,8 +7,6 @@
 | session     | its app's name                  |
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import attrs

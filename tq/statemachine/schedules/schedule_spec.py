@@ -5,8 +5,6 @@ are not stored. The expression and time zone are opaque strings here. Only the l
 (``tq/broker/leader/services/tick_crons.py``), and it validates them before it proposes the command.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Final

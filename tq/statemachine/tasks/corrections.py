@@ -14,8 +14,6 @@ Rejected alternative: ending the holder and creating a new task. A failed attemp
 would defeat the idempotency key that the task has derived from ``current().id``.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from tq import limits

@@ -19,8 +19,6 @@ Rows in KEYS:
 - Chain: the ID of its latest task, and the number of replaced tasks that still exist (u64).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ The retry would only write a value that the newer task overwrites, and would del
 task with steps or a checkpoint has done work that it must finish or undo, so the newer task waits for it.
 """
 
-from __future__ import annotations
-
 from tq.model.enums import Reason, State
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.log_formats import ORDERED_DEBOUNCE_FORMAT

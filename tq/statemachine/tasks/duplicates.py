@@ -16,8 +16,6 @@ contains the task ID, the expiry time and the task type, which must outlast a pu
 log time. The timer only deletes the row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import chain, islice, pairwise, product
 from typing import Any, Final

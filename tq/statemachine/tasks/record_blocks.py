@@ -18,8 +18,6 @@ Invariants:
 Rejected alternative: one block per slice of work, in the order of expiry. A lookup would have to search all of them.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence

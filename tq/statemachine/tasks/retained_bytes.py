@@ -20,8 +20,6 @@ Rejected alternative: a scan of ENDED instead of a second index. Each recount wo
 tasks that are set aside.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Final

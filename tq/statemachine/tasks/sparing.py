@@ -3,8 +3,6 @@
 Both are marked with tags (``tq/model/owners.py``), so listings show the reason, and a purge leaves no row behind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

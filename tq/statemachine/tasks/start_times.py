@@ -1,7 +1,5 @@
 """The start time that a task keeps when it is retried with its workflow, group or parent."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.model.task_spec import Spec

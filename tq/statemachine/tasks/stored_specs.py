@@ -1,7 +1,5 @@
 """Replaces the stored spec of an existing task."""
 
-from __future__ import annotations
-
 from tq.model.task_spec import Spec, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.tasks.retention import as_compared, content_hash, original_content_hash, submitted_content_hash

@@ -4,8 +4,6 @@ An ID resolves to the original task if its item was a duplicate, and to the late
 Ordering takes linear time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from tq.model.task_spec import Spec

@@ -14,8 +14,6 @@ A holder must be in the new task's queue, because the permission to submit to a 
 rule thus covers restricted API keys on every route, including the schedules and compensations that the broker submits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tq import limits

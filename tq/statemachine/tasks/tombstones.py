@@ -14,8 +14,6 @@ A tombstone does not keep its queue's name interned, because names are limited. 
 *retired* instead: it stays readable by its number, which is never reused, until all current tombstones have expired.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager

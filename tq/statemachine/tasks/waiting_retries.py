@@ -3,8 +3,6 @@
 The search follows the due timers, so it reads no finished task. A task that it has moved lies behind its position.
 """
 
-from __future__ import annotations
-
 from tq.model.enums import EventKind
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history

@@ -8,9 +8,7 @@ The record is a row under ``keys.withdrawn(id)``, because a task's header has no
 item is retried or purged, even if a deadline ends the task before it has stopped.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tq.errors import InvalidState
 from tq.model.enums import FINAL_STATES
@@ -21,10 +19,7 @@ from tq.statemachine.tasks.task import Task
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
-
-if TYPE_CHECKING:
-    from tq.statemachine.workflows.group_record import Group
-
+lazy from tq.statemachine.workflows.group_record import Group
 
 _SKIPS_UNWINDING: Final = b"\1"
 

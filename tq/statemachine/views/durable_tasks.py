@@ -5,8 +5,6 @@ other statuses have no index, because it would cost every durable task two more 
 scans the task headers. That takes about a second per million retained tasks, and yields regularly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from typing import Final
 

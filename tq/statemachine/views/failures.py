@@ -20,8 +20,6 @@ deadlines, ``give_up_on`` and tq's own subclasses of ``Fatal`` are not rollbacks
 compensation, or of a task without compensations, which could have returned a value instead.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from hashlib import blake2b

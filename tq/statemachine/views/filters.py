@@ -9,8 +9,6 @@ appends ``states, id_prefix, worker, error, created_since_ms, created_before_ms,
 ``payload``, ``unique_key``, and ``key, message, id_suffix`` if needed.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Builds the view of a group (``GroupView``) and the views of its members."""
 
-from __future__ import annotations
-
 from tq import limits
 from tq.errors import InvalidRequest, NotFound
 from tq.model.enums import PURGED, STATE_NAMES, State, final_error

@@ -6,8 +6,6 @@ hook and start its compensations. A rate limit or a filling batch also holds tas
 An empty claim followed by a fixed pause was rejected, because no pause is long enough on a busy cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from typing import Final
 

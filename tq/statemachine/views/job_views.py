@@ -4,8 +4,6 @@ A *slice* is the tasks that the job processes in one log entry. The leader choos
 entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import accumulate, takewhile
 from typing import Final

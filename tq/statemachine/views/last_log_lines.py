@@ -8,8 +8,6 @@ Rejected: a command that writes them into the history. It would need a new log e
 an upgrade would then make a rollback impossible.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq import limits

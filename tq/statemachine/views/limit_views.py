@@ -1,7 +1,5 @@
 """Read-only views of the named limits, and of what keeps a task from starting. They ask ``Gates``, like claims."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from tq.model.enums import State

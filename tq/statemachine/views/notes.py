@@ -7,11 +7,9 @@ The generators yield None after each small piece of work. The caller may apply l
 No index lists tasks by type, because every submission would pay for it. The scans are limited instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, groupby, islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tq import limits
 from tq.auth.permissions import QueueScope
@@ -33,9 +31,7 @@ from tq.statemachine.tasks.task import Task
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
-
-if TYPE_CHECKING:
-    from tq.statemachine.apply import StateMachine
+lazy from tq.statemachine.apply import StateMachine
 
 UNENFORCED_AGE_MS_MAX: Final = limits.DAY_MS  # This covers a nightly job.
 NEARLY_FULL_SHARE: Final = 0.8

@@ -1,7 +1,5 @@
 """Lists the compensations of a task that may still have to run, so that new code can be checked against them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Relates overruns (``attempts/overruns.py``) to the tasks that they block."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tq.model.enums import State

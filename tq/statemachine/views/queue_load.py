@@ -3,8 +3,6 @@
 The calls of running batches are estimated from a sample. Exact counters would slow down every grant.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.statemachine.apply import StateMachine

@@ -1,7 +1,5 @@
 """Finds a task whose own time limit would end during the delay of a retry, so that the retry could never run it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final
 

@@ -3,8 +3,6 @@
 A retry can start a task before its scheduled time, or make it due after its time limits have ended.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator
 from typing import Final

@@ -7,8 +7,6 @@ Each scan covers a limited number of rows. The generators yield after about a mi
 apply log entries at each yield.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Final

@@ -1,7 +1,5 @@
 """Builds the view of a task (``TaskView``): the one map that GET, LIST and WAIT all return."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tq.model import cbor

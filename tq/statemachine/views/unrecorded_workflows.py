@@ -8,8 +8,6 @@ The leader searches before it stores a plan. The state machine cannot, because a
 format during its downgrade window, which is when such a task runs again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice, takewhile
 from typing import Any, Final

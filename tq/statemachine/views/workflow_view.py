@@ -5,8 +5,6 @@ tasks around it, so that a caller does not wait for somebody else's large cancel
 as the caller's.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterator
 from typing import Final

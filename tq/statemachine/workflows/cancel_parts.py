@@ -5,8 +5,6 @@ waits is needed by something that continues. Such a part is spared, and so is on
 created (``sharing.py``).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq import limits

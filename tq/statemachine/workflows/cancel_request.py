@@ -1,7 +1,5 @@
 """Queues the cancellation of a recorded workflow, which ``cancel_parts.py`` carries out."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tq.model import cbor

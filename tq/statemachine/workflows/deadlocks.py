@@ -8,8 +8,6 @@ Every search is bounded. The targets were just submitted, so a problem is close 
 would make each entry too expensive. Group members that need an order key are found through that key's queue instead.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.model.enums import FINAL_STATES, Reason, State

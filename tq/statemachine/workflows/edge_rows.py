@@ -1,7 +1,5 @@
 """The encoding of the row that lists a task's dependencies. ``dependency_edges.py`` describes all related rows."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

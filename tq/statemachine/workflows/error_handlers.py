@@ -5,8 +5,6 @@ waits for the next failure, and is a part of the same workflow or group. Running
 steps, and its ID, which handlers pass to other systems as an idempotency key. It may also still be running.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Final
 from uuid import UUID

@@ -8,8 +8,6 @@ A durable task that has failed only because it awaited overtaken tasks would fai
 changed to handle that failure, so a retry out of order skips this part of the search.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.errors import InvalidState, TqError

@@ -1,7 +1,5 @@
 """The stored record of a group. ``group.py`` describes groups, and changes the record."""
 
-from __future__ import annotations
-
 from typing import Final, Self
 
 import attrs

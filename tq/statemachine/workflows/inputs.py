@@ -17,8 +17,6 @@ Rows in KEYS:
 Consumers are registered on submission, so a result that exists when a task is accepted still exists when it starts.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq import limits

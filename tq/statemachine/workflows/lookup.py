@@ -1,7 +1,5 @@
 """Finds the workflow that a saved ID stands for, and rejects the IDs for which the broker would have to guess."""
 
-from __future__ import annotations
-
 from tq.errors import InvalidState
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.task import Task

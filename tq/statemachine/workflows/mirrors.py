@@ -17,8 +17,6 @@ Rejected alternatives: a conflict would break callers that repeat a group from a
 reordering in the client would not reach the task after the group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from typing import Final, NamedTuple

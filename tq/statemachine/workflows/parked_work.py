@@ -1,7 +1,5 @@
 """Takes the work item of a retry or plan out of the work queue while it waits, for example for a stopping task."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tq.model import cbor

@@ -7,8 +7,6 @@ The upload has validated every request, so a rejection here means that another c
 that a dependency is gone. It fails the submission, and cancels the parts that exist.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

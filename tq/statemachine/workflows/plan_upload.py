@@ -4,8 +4,6 @@ A request is validated like an ordinary submission, so that a mistake is rejecte
 predicts its outcomes. They can differ if another caller takes or releases a key before the tasks are created.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final

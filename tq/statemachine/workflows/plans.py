@@ -21,8 +21,6 @@ Rejected alternative: creating the tasks at once, in a state in which they canno
 IDs and count toward their queues' lengths, so every other feature would need a rule for them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

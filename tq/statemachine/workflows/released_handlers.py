@@ -4,8 +4,6 @@ An empty row under ``keys.released_handlers(parent) + handler`` lasts until the 
 It retains the handler as long as the parent (``retention_refs.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tq.model.task_spec import ON_FAILURE

@@ -25,8 +25,6 @@ Rejected alternatives: with reference counts, every end would have to find every
 never be freed. With one ID per workflow, joining two workflows would have to update all of their members.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -8,8 +8,6 @@ A client drives the slices of its own retry (``retry_workflow.py``). For a retri
 while that task is waiting, with no dependency yet and a ``waits_left`` of 0. The owner first takes its order key.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Final, NamedTuple
 

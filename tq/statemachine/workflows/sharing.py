@@ -1,7 +1,5 @@
 """Decides which tasks and groups of a cancelled workflow continue, because something outside it still needs them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

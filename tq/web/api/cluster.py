@@ -1,7 +1,5 @@
 """API operations for workers, cluster status, API keys and the audit log."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 import attrs

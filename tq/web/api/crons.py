@@ -1,7 +1,5 @@
 """API operations for schedules, which submit tasks periodically."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Annotated, Any, Final
 

@@ -1,7 +1,5 @@
 """Reads and decompresses request bodies, so that the rest of the API treats compressed and plain requests alike."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterator
 from typing import Final

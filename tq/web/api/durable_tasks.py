@@ -1,7 +1,5 @@
 """API operations that list durable tasks and resolve paused ones."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import attrs

@@ -5,8 +5,6 @@ that buffer. If the buffer no longer reaches back that far, the reader gets its 
 replays as much as it can. A ``gap`` event reports that events were lost.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Keeps the digits of a request's JSON numbers, because a task may read one as a ``Decimal``."""
 
-from __future__ import annotations
-
 import json
 import math
 from decimal import Decimal, InvalidOperation

@@ -1,7 +1,5 @@
 """API operations for groups. To cancel, retry, explain or delete a group, pass its ID to the task operations."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from tq import limits

@@ -1,7 +1,5 @@
 """API operations that start, inspect and stop bulk operations, which cancel, retry or purge many tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Any, Final
 

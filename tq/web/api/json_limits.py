@@ -3,8 +3,6 @@
 Two bytes of JSON make an array, which takes Python 64 bytes and which the garbage collector visits repeatedly.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

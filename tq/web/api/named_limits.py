@@ -1,7 +1,5 @@
 """API operations for named limits: their values, usage and pauses."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import attrs

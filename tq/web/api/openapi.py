@@ -1,7 +1,5 @@
 """Generate the OpenAPI document from the table of operations and the records that they return."""
 
-from __future__ import annotations
-
 from typing import Any, Final, get_type_hints
 
 from tq.auth.permissions import Permission, names_of

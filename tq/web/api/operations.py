@@ -5,22 +5,18 @@ the JSON body otherwise. A parameter called ``body`` receives the whole JSON bod
 with the validators of several names.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from types import ModuleType
-from typing import Any, Final, TypeVar, get_type_hints
+from typing import Any, Final, get_type_hints
 
 import attrs
 
 from tq.auth.permissions import Permission
 from tq.errors import InvalidRequest
 from tq.web.api.schemas import REQUIRED, ParameterGroup, RawBody, Validator, check_names, validate_fields
-
-Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Any]])
 
 BODY: Final = "body"
 NAME_PLACEHOLDER: Final = "~"
@@ -172,7 +168,7 @@ class Operation:
         return arguments
 
 
-def endpoint(
+def endpoint[Handler: Callable[..., Awaitable[Any]]](
     method: str,
     path: str,
     permissions: Permission,

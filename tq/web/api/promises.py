@@ -1,7 +1,5 @@
 """API operations that complete promises. Over HTTP, the request body is the result."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import attrs

@@ -4,8 +4,6 @@ The conversion follows the descriptors compiled from ``tq.proto``, so a new oper
 file. There is no generated Python code, because it would work with only some versions of protobuf.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Mapping, MutableMapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """API operations for queues: their task counts, settings and backlog."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 import attrs

@@ -4,8 +4,6 @@ A payload or result with a JSON content type is embedded as a JSON value (``payl
 (``payload_base64``).
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import types

@@ -3,8 +3,6 @@
 The HTTP routes, the gRPC methods, the OpenAPI document and the web UI's buttons are all derived from this table.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.web.api import (

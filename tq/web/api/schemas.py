@@ -5,8 +5,6 @@ InvalidRequest with the name of the field. It must be exactly as strict as its s
 from the schema.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import inspect

@@ -5,8 +5,6 @@ heartbeat, a claim or an outcome before its session expires. It numbers its clai
 the same ``seq`` returns the same tasks.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, Literal
 
 import anyio

@@ -1,7 +1,5 @@
 """API operations that send signals to tasks."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from tq.auth.permissions import Permission

@@ -1,7 +1,5 @@
 """A durable task's step history: the API operations, and the timeline and table of steps on the task's page."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Streams a running task's partial results as server-sent events."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import aclosing
 from typing import Annotated, Final

@@ -1,7 +1,5 @@
 """API operations for tasks. Each handler's annotations define its request parameters and its response."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import re

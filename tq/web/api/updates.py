@@ -1,7 +1,5 @@
 """API operations that change a queued task's due time or priority."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import attrs

@@ -1,7 +1,5 @@
 """The API operation that reads a task's stored values."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 from tq.auth.permissions import Permission

@@ -1,7 +1,5 @@
 """API operations that read, cancel and retry a workflow as a whole."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from tq import limits

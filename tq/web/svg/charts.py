@@ -3,8 +3,6 @@
 The charts need no JavaScript and follow the page's colour theme. Intervals without data appear as gaps.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final

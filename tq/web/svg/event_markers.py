@@ -1,7 +1,5 @@
 """Numbered chart markers for events such as a leader change, and the placement of their captions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, Literal
 

@@ -7,8 +7,6 @@ A layer that is too tall is split into several columns inside a frame. Edges the
 of separate edges would hide the structure.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from graphlib import TopologicalSorter

@@ -3,8 +3,6 @@
 The layout does not depend on tasks: a row needs only a name, a state and time spans.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal
 

@@ -1,7 +1,5 @@
 """The pages of API keys and the audit log."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The activity section of the overview and of a queue's page: a chart of one metric over a chosen time range."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 from urllib.parse import urlencode

@@ -1,7 +1,5 @@
 """The overview, and the pages of queues, schedules, workers and nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, cast
 

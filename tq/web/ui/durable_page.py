@@ -1,7 +1,5 @@
 """Loads the data for the list of durable tasks, and for the form that resolves a paused task."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final, cast

@@ -1,7 +1,5 @@
 """Finds out whether a page can show the current state, and where the user can look instead."""
 
-from __future__ import annotations
-
 import ipaddress
 from contextlib import suppress
 from typing import Final, cast

@@ -3,8 +3,6 @@
 A small group is drawn as a graph and a timeline. A large group's members are counted by task type.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Computes the top of the overview page: a one-sentence health summary and four key metrics."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

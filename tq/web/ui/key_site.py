@@ -1,7 +1,5 @@
 """Serves the web UI to visitors who sign in with an API key. The brokers enforce that key's permissions."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Final

@@ -1,7 +1,5 @@
 """The pages of named limits."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

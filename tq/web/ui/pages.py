@@ -6,8 +6,6 @@ An embedded broker trusts the application, so these permissions are all that lim
 route that READ allows must therefore change nothing.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tq.auth.permissions import Permission

@@ -1,7 +1,5 @@
 """Reads the query parameters that several pages accept."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 from urllib.parse import urlencode

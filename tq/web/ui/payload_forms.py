@@ -1,7 +1,5 @@
 """The forms that edit a payload, either to change a queued task or to run a task again."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

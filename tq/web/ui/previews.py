@@ -1,7 +1,5 @@
 """The details with which a confirmation page lets the user check a selection of tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial

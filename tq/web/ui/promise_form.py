@@ -4,8 +4,6 @@ Users do not need to know JSON: a boolean becomes Yes and No buttons, and an obj
 Any other schema falls back to a JSON text field.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from datetime import date, datetime, time

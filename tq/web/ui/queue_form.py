@@ -1,7 +1,5 @@
 """The form that changes a queue's settings."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """The search box, and the filters that find a text in the form in which pages display it."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Retries or cancels the tasks that the user has selected in the task list, and describes the outcome."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Suggested actions that the web UI shows for a task, and on the overview of an empty cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

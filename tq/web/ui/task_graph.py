@@ -4,11 +4,9 @@ A group is *expanded* into its members, and a task into the workflow that it has
 first. A part that would exceed the budget stays one node, which links to its own page.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import attrs
 
@@ -20,7 +18,6 @@ from tq.model.enums import NO_PARTS, PART_HISTORY, PURGED
 from tq.web.overview import gather
 from tq.web.svg import graph, timeline
 
-T = TypeVar("T")
 TASKS_MAX: Final = 200
 CALLS_MAX: Final = 400
 """The client calls that find the tasks. Their arguments take at most two more calls for each task."""
@@ -44,7 +41,7 @@ class TaskGraph:
         self._last_parts: dict[str, list[str]] = {}  # The parts in which each expanded item ends.
         self._returned_by: dict[str, str | None] = {}
 
-    async def read(self, call: Callable[..., Awaitable[T]], id: str, **options: Any) -> T | None:
+    async def read[T](self, call: Callable[..., Awaitable[T]], id: str, **options: Any) -> T | None:
         """Return a call's result, or record why there is none."""
         if not self._calls_left:
             self.gaps.add("large")

@@ -1,7 +1,5 @@
 """The task list's state filters with their counts, and the values that its filter fields suggest."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final

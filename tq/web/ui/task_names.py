@@ -1,7 +1,5 @@
 """Looks up the tasks that explanations mention by ID, so that a page can show their names."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Builds the tree of a task's steps, children, compensations and hooks, with a limited number of requests."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from functools import partial

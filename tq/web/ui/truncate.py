@@ -4,8 +4,6 @@ Pages reload every two seconds, and they link to the complete data. The limits a
 the stored data, because indentation and escaping can multiply its size.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The form that changes a queued task's due time or priority."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime, timedelta, timezone
 

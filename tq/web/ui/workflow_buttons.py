@@ -1,7 +1,5 @@
 """Decides which actions on a whole workflow the page of a task or group offers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The page of a whole workflow, including the workflows that its tasks have returned."""
 
-from __future__ import annotations
-
 from starlette.responses import Response
 
 from tq.client.async_client import AsyncClient

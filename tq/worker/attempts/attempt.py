@@ -1,7 +1,5 @@
 """The worker's record of one granted task, the interface of the executors that run it, and its way back from them."""
 
-from __future__ import annotations
-
 import enum
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence

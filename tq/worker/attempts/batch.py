@@ -4,8 +4,6 @@ The batch is one attempt for the executors, and occupies one slot. It has the ID
 carries its charge for named limits. Each item is an attempt with its own lease and outcome, but without a slot.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple, NoReturn
 
 from tq import limits

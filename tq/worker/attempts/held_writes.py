@@ -8,8 +8,6 @@ A log is a stored value too (``tq/worker/logs/stored.py``), but it must never ch
 writes, and a rejected write is dropped.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ The first page arrives with the task. The worker fetches the rest through the at
 handler starts or, if the handler reads page by page, while it is running.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 
 from tq.attempt.checkpoints import afetch_page, fetch_page

@@ -1,7 +1,5 @@
 """Decides whether a failed attempt's traceback is logged, so that an outage does not repeat it for every retry."""
 
-from __future__ import annotations
-
 import re
 from collections import OrderedDict
 from typing import Final

@@ -11,8 +11,6 @@ No outcome carries these facts, so each is sent in a PROGRESS request.
   that it has awaited is still running, as with ``asyncio.to_thread``.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 Every write carries the attempt's fencing token and a number, so the broker can receive it twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -5,8 +5,6 @@ embedded worker cannot restart itself, so it postpones the retries of a hung cal
 last slot, because a call that has hung once often succeeds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Warns, once for each task type, when a task will not behave in the way that its code suggests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 

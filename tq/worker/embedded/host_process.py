@@ -1,7 +1,5 @@
 """The process-wide changes that embedded workers need. They are undone when the last worker has stopped."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """The file through which an embedded queue's broker learns a worker's state (``queue_directory.py``)."""
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

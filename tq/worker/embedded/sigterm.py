@@ -4,8 +4,6 @@ A server ends its lifespan only after its open requests, and may be killed befor
 because no SIGKILL follows it, and a program may catch ``KeyboardInterrupt`` and continue.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

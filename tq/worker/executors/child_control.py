@@ -5,8 +5,6 @@ the group still contains a process whose parent has exited. A subprocess with it
 The group is ended if the child's attempt was interrupted or has crashed.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

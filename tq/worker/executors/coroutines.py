@@ -20,8 +20,6 @@ scopes and deadlines to the wrong trio task. One scope for a runner's whole life
 detects only when the enclosing scope exits.
 """
 
-from __future__ import annotations
-
 import contextvars
 from collections import deque
 from collections.abc import Callable

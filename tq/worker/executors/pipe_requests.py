@@ -4,8 +4,6 @@ The child encodes each request and keeps its callback (``PendingRequests``). The
 attempt's channel, and replies with the request's number and a result or an error (``Relay``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import count

@@ -5,8 +5,6 @@ child process is replaced between two tasks. Each process lowers the limits by a
 workers which started together do not all restart at once.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import attrs

@@ -20,8 +20,6 @@ is more than many handlers take.
 rejected because the kernel chooses which idle thread wakes, and usually picks one with cold caches.
 """
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from queue import SimpleQueue

@@ -13,8 +13,6 @@ In threads that a task starts, only waits for a lock in ``with``, in a queue or 
 Python's locks have no owner, so a blocked thread may still be healthy. ``restart_policy.py`` decides what follows.
 """
 
-from __future__ import annotations
-
 import threading
 import traceback
 from collections.abc import Collection, Iterable, Mapping

@@ -4,8 +4,6 @@ Trio's own ``run_sync_soon`` takes a lock. A handler's thread that is interrupte
 which no thread could reach the loop. This version has no lock: a caller appends to a deque and writes to a socket.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections import deque

@@ -4,8 +4,6 @@ Liveness fails only for problems that a restart fixes. A broker outage therefore
 orchestrator would otherwise restart every worker and interrupt their tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import attrs

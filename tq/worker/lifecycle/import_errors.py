@@ -1,7 +1,5 @@
 """Reports a module that fails to import with a traceback that starts at the user's code, without tq's frames."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

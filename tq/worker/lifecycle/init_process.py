@@ -4,8 +4,6 @@ PID 1 inherits every orphaned process in a container, and must collect their exi
 itself, because it would also take the statuses that its tasks are waiting for. This file does not import tq.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

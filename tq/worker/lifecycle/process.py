@@ -1,7 +1,5 @@
 """The operating system process of a worker: how it starts, restarts and exits."""
 
-from __future__ import annotations
-
 import os
 import sys
 from functools import partial

@@ -9,8 +9,6 @@ If the code cannot be loaded, the worker logs the error and waits for the next c
 directories, because a missing file may be created next.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import sysconfig

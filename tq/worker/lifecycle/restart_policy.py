@@ -5,8 +5,6 @@ claiming, and restarts when its healthy tasks have finished. A wrong suspicion t
 interrupts a task only if that task is blocked, or if the process cannot continue.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection
 from typing import Final

@@ -1,7 +1,5 @@
 """Applies the restart policy (``restart_policy.py``) to a running worker."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol

@@ -8,8 +8,6 @@ Each process publishes its status and its busy slots, so that all of them togeth
 a conversation over pipes, the table stays valid while the original restarts.
 """
 
-from __future__ import annotations
-
 import enum
 import mmap
 import os

@@ -9,8 +9,6 @@ When the drain period is over, the core interrupts the remaining handlers, and r
   the tasks are returned with a delay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

@@ -7,8 +7,6 @@ only schedule a call on the loop. Because a blocked loop never makes that call, 
 ``ExitTimer``.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -4,8 +4,6 @@ A worker calls ``sweep`` after a restart. A killed worker cannot, so this file a
 waits for the worker's death (``subprocess_guard.py``). To stay small, it does not import tq, and imports psutil late.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal
@@ -14,6 +12,8 @@ import threading
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
+
+lazy import psutil
 
 MARK_VARIABLE: Final = "TQ_WORKER_PID"  # Identifies the subprocesses of a worker that does not lead its process group.
 POLL_S: Final = 0.05
@@ -44,8 +44,6 @@ class Scope(NamedTuple):
 
 def list_members(groups: Collection[int]) -> dict[int, int]:
     """Return the group of each process that is in one of these process groups."""
-    import psutil
-
     members = {}
     for pid in filter(None, psutil.pids()):
         with suppress(OSError):  # The process has exited.
@@ -87,7 +85,6 @@ def sweep(scope: Scope) -> None:
 
 
 def _is_subprocess(pid: int, members: dict[int, int], scope: Scope) -> bool:
-    import psutil
 
     if members[pid] != scope.worker_group:
         return pid not in scope.spared
@@ -108,7 +105,6 @@ def _is_subprocess(pid: int, members: dict[int, int], scope: Scope) -> bool:
 
 
 def is_running(pid: int) -> bool:
-    import psutil
 
     try:
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE

@@ -17,8 +17,6 @@ A loop that is stopped in a debugger becomes unhealthy, but causes no restart.
 A signal handler only puts a command into a queue that is safe to use there.
 """
 
-from __future__ import annotations
-
 import threading
 import traceback
 from collections.abc import Callable

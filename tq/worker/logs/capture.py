@@ -17,8 +17,6 @@ an interrupt that arrives while Python closes one is lost.
 Rejected: replacing the application's handlers, as Celery does, because programs may parse the format that it chose.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import deque

@@ -4,8 +4,6 @@ tq writes a record itself only if its logger has no console handler. structlog i
 the application gives it another logger factory.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -5,8 +5,6 @@ logger has no handler in the child, the application's process handles the record
 call waits for that, so the application's redaction applies, and a crash loses no line.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Labels, counts and keeps the current task's log lines, whichever library has logged them."""
 
-from __future__ import annotations
-
 import contextvars
 from collections.abc import Callable, Mapping
 from typing import Any

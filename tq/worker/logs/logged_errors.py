@@ -5,8 +5,6 @@ has the same class, arguments, attributes, frames and chain. Values that JSON la
 variables.
 """
 
-from __future__ import annotations
-
 import builtins
 import inspect
 import json

@@ -7,8 +7,6 @@ shows less of the record, its line is stored instead. A line whose final form tq
 Formatters run a second time here. Filters do not, because they may have state: ``capture.py`` notes their results.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import logging

@@ -4,8 +4,6 @@ The memory is a ring of fixed-size slots, one for each line. A checksum lets the
 written when it looked, or when the child was killed.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct

@@ -11,8 +11,6 @@ or the child process has crashed.
 Rejected: a stream, which a restart loses and a purge does not erase, and rows of its own, which need a new log format.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The warnings that a worker or its child process logs about an attempt or the runtime."""
 
-from __future__ import annotations
-
 from tq.attempt.logger import get_log
 from tq.attempt.outcomes import NeedsUpgrade
 from tq.runtime.capability import Capability

@@ -10,8 +10,6 @@ A worker locks its directory. If the worker is killed, the next worker of the sa
 deletes it.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

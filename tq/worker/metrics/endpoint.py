@@ -1,20 +1,15 @@
 """Prepares a worker's metrics endpoint before the app is imported: its socket, its directory and its server."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
-from typing import TYPE_CHECKING
 
 from tq.errors import ConfigError
 from tq.worker.metrics.directory import multiprocess_directory
-
-if TYPE_CHECKING:
-    from tq.worker.metrics.server import MetricsServer
+lazy from tq.worker.metrics.server import MetricsServer
 
 
 @contextmanager
@@ -32,9 +27,7 @@ def open_endpoint(address: str, inherited_fd: int | None = None) -> Iterator[Met
     with listener, multiprocess_directory() as directory:
         # A forked process that outlives the worker would keep the next worker from using the port.
         os.register_at_fork(after_in_child=listener.close)
-        from tq.worker.metrics.server import MetricsServer  # prometheus_client reads the directory's name on import.
-
-        server = MetricsServer(listener, directory)
+        server = MetricsServer(listener, directory)  # prometheus_client reads the directory's name on import.
         try:
             yield server
         finally:

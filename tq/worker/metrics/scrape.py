@@ -6,8 +6,6 @@ therefore moved into one file per kind, ``KIND_exited.db``. The files are memory
 process are complete too.
 """
 
-from __future__ import annotations
-
 import operator
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

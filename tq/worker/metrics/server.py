@@ -3,8 +3,6 @@
 It runs on its own threads, so it responds while a handler blocks the event loop.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import socketserver

@@ -4,8 +4,6 @@ Metric names are public. Only the event loop's thread records values, also for t
 numbers suffice and an attempt takes no lock. A scrape copies them on another thread.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

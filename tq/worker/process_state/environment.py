@@ -5,8 +5,6 @@ those of ``socket`` and ``time``, do no harm. A debugger's breakpoints can stop 
 the data volume of tq's image when it recreates a container, so code in it hides that of all later images.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ after the third one they would be dead through no fault of their own. A handler 
 ``SystemExit``, as with ``sys.exit``. Forked processes and code outside handlers are not affected.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import signal

@@ -15,8 +15,6 @@ Leaked threads and file descriptors cannot be restored. A child process with too
 counts are sent with each heartbeat, and logged when they grow too large.
 """
 
-from __future__ import annotations
-
 import decimal
 import gc
 import locale

@@ -5,8 +5,6 @@ or ``os._exit``, and it runs too late if a task left a non-daemon thread behind.
 flushes only those that the application has loaded.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import weakref

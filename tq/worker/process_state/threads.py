@@ -7,8 +7,6 @@ to start it. ``current()`` would then return that task to all later ones.
 A thread that is given an explicit ``context`` keeps it.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Collects the statistics that a worker sends with each heartbeat: CPU, memory and task counts."""
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Callable, Iterable

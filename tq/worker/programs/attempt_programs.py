@@ -1,7 +1,5 @@
 """Ends the programs of a stopped attempt, and keeps a handler from mistaking an ended program for a finished one."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

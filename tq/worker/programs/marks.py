@@ -5,18 +5,15 @@ programs hide or replace their environment, so a process also has the mark under
 or else that of its parent. A process that has left the session has no mark.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy import psutil
 
 from tq.attempt.info import AttemptInfo
 from tq.worker.lifecycle.sweeper import is_running
-
-if TYPE_CHECKING:
-    import psutil
 
 VARIABLE: Final = "TQ_ATTEMPT"
 WITNESS: Final = "witness"  # The mark of the process in `witness.py`.
@@ -38,7 +35,6 @@ def list_marks(attempt: AttemptInfo) -> list[str]:
 
 
 def remember(pid: int, mark: str) -> None:
-    import psutil  # Most child processes start no program.
 
     with suppress(psutil.Error):  # The process has exited.
         _State.remembered[pid] = psutil.Process(pid), mark
@@ -65,8 +61,6 @@ def find_programs_of_others(attempts: Iterable[AttemptInfo]) -> set[int]:
 
 def read_marks() -> dict[int, str]:
     """Return the mark of each process in this session that has one."""
-    import psutil
-
     session, inherited = os.getsid(0), os.environ.get(VARIABLE)  # A task may have started this worker.
     marks, parents = {}, {}
     for pid in filter(None, psutil.pids()):

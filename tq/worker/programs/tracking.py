@@ -4,8 +4,6 @@ asyncio and trio use ``subprocess`` too. A job in a ``ThreadPoolExecutor`` acts 
 plain thread acts for no attempt, because it may serve many.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -8,8 +8,6 @@ not a child of the worker, because tasks may end or wait for all of their proces
 program, which does not import tq.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import struct

@@ -1,7 +1,5 @@
 """Starts and queries the witness process (``witness.py``)."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -11,8 +11,6 @@ The requests in flight are sampled, so sending one costs nothing. An idle worker
 a deadline can be noticed up to two ping intervals late.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -6,8 +6,6 @@ Queues need not be created, and a worker may serve one before its first task, so
 is logged once, and only if the cluster has other queues or the app has a similar name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Validates a worker's registration before it connects, so that errors refer to the user's own options."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import attrs

@@ -1,7 +1,5 @@
 """Warns about a declared ``result_ttl`` that the broker cuts short, because it purges the whole task earlier."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tq import limits

@@ -1,7 +1,5 @@
 """The step ``summarize`` with Anthropic's SDK."""
 
-from __future__ import annotations
-
 import anthropic
 
 from documents.tasks import requests, tokens

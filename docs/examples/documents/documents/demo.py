@@ -1,7 +1,5 @@
 """Submits a free tenant's backlog and then a paying tenant's document, which overtakes it."""
 
-from __future__ import annotations
-
 from documents.tasks import documents_left, submit
 
 TEXT = "\n\n".join(f"Paragraph {number}. " + "Lorem ipsum dolor sit amet. " * 10 for number in range(8))

@@ -1,7 +1,5 @@
 """A mock of OpenAI's HTTP API, which limits requests and tokens per minute. Run this module to serve it."""
 
-from __future__ import annotations
-
 import base64
 import json
 import math

@@ -1,7 +1,5 @@
 """Summarizes and embeds the documents of many tenants, within the provider's limits."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import openai

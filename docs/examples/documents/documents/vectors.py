@@ -1,7 +1,5 @@
 """A minimal vector store in the SQLite file ``vectors.db``. Replace it with your database."""
 
-from __future__ import annotations
-
 import hashlib
 import sqlite3
 import struct

@@ -1,7 +1,5 @@
 """Tests for the limits and batches. They use virtual time, so minutes and days pass immediately."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

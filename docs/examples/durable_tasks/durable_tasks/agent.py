@@ -1,7 +1,5 @@
 """A human-in-the-loop agent that waits for approval before it runs a risky tool."""
 
-from __future__ import annotations
-
 import asyncio
 
 from durable_tasks.fakes import MODEL, Call, Reply

@@ -1,7 +1,5 @@
 """In-memory fakes for external services. As with real services, their effects survive a worker crash."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import date
 

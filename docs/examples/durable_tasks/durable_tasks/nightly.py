@@ -1,7 +1,5 @@
 """A nightly import that loads files on many workers and publishes the table when it is complete."""
 
-from __future__ import annotations
-
 from datetime import UTC, date, datetime
 
 from durable_tasks.fakes import WAREHOUSE

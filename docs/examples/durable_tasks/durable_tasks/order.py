@@ -1,7 +1,5 @@
 """An order saga that waits for delivery and refunds the payment if the order fails."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from durable_tasks.fakes import BANK, SHOP

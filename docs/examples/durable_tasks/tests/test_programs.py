@@ -1,7 +1,5 @@
 """Tests for the durable tasks. They use virtual time, so long waits finish immediately."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

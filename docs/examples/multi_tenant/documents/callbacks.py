@@ -1,7 +1,5 @@
 """Signed HTTP callbacks to a tenant."""
 
-from __future__ import annotations
-
 import hmac
 import json
 import time

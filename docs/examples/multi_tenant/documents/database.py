@@ -1,7 +1,5 @@
 """The service's own data: its tenants, and a record for each document. SQLite stands in for your database."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import sys

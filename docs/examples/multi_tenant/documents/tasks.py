@@ -1,7 +1,5 @@
 """The tasks that process a document, report its outcome, and send each tenant's nightly report."""
 
-from __future__ import annotations
-
 from documents import callbacks, database, ocr
 from documents.node_tasks import count_words
 from tq import App, Finished, current, step

@@ -1,7 +1,5 @@
 """The HTTP API and page that tenants use. Tenants never connect to tq themselves."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

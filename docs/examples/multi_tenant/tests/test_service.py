@@ -1,7 +1,5 @@
 """Tests for the service on the in-memory broker, with a Python stand-in for the Node.js worker."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The broker process: startup, startup errors, shutdown, durability and monitoring endpoints."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """Broker startup and shutdown under unusual conditions."""
 
-from __future__ import annotations
-
 import uuid
 
 import pytest

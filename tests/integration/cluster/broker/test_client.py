@@ -3,8 +3,6 @@
 ``tests/integration/conformance/test_clients.py`` tests the client API itself.
 """
 
-from __future__ import annotations
-
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A broker with a low file descriptor limit and more connections than that limit."""
 
-from __future__ import annotations
-
 import socket
 
 from tests.integration.cluster.processes import SHORT_LEASES, Broker, Sandbox

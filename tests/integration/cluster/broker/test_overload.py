@@ -1,7 +1,5 @@
 """A real broker's limits: the largest payloads, too many requests or connections, and slow readers."""
 
-from __future__ import annotations
-
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """``tq backup -`` when standard output cannot be written."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

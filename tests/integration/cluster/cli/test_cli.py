@@ -1,7 +1,5 @@
 """The CLI against a real broker and worker: standard output, standard error and exit codes."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

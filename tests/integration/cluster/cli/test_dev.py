@@ -1,7 +1,5 @@
 """``tq dev`` on free ports and in a temporary directory: startup, reloading, shutdown and failures."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Reading tasks from the data directory of a stopped node."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Smoke tests with real processes, in which tq sees the Python API of macOS or of Windows."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

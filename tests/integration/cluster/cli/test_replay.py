@@ -1,7 +1,5 @@
 """``tq replay`` against a real broker."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

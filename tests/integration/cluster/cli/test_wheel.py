@@ -1,7 +1,5 @@
 """The wheel's contents, and its use without a checkout."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import sysconfig

@@ -3,8 +3,6 @@
 It needs a broker at TQ_BROKERS, and a worker for the ``tasks`` module in the current directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import os

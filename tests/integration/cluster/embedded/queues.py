@@ -1,7 +1,5 @@
 """Helpers for tests of embedded queues."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

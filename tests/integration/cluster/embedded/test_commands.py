@@ -1,7 +1,5 @@
 """The CLI on an embedded queue, and the commands that tq suggests for one."""
 
-from __future__ import annotations
-
 import logging
 import re
 import shlex

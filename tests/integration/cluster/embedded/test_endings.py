@@ -1,7 +1,5 @@
 """The end of a block, Ctrl-C and SIGTERM neither repeat nor skip an embedded worker's tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

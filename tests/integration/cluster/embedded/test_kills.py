@@ -1,7 +1,5 @@
 """Hosts and brokers that are killed. Leases last for minutes, so a task resumes only if its worker is provably gone."""
 
-from __future__ import annotations
-
 import random
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Root never writes through a link that another user could have placed in a queue or data directory."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """What the owner of an embedded application sees when a call hangs or tasks do not start."""
 
-from __future__ import annotations
-
 import threading
 
 import flask

@@ -1,7 +1,5 @@
 """Problems reach an embedded application's log and ``problems()``, whichever kind of worker runs its tasks."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 import sqlite3

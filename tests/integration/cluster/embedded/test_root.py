@@ -1,7 +1,5 @@
 """Root is a client of another user's running queue, and that user gains nothing from it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

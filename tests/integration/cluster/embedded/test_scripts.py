@@ -1,7 +1,5 @@
 """Scripts that use embedded mode: their output, their exit, and their child processes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

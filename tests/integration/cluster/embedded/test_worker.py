@@ -1,7 +1,5 @@
 """An embedded worker in the test's own process. The tests share one broker."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

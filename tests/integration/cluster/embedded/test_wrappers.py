@@ -1,7 +1,5 @@
 """Requests, lifespans, ``start`` and ``stop`` in any order, from any thread and with any queue object."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 

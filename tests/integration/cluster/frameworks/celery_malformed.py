@@ -1,7 +1,5 @@
 """Payloads that no Celery worker can run."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from typing import Any

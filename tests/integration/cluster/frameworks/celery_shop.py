@@ -1,7 +1,5 @@
 """An ordinary Celery app, in which only the broker URL refers to tq."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -1,7 +1,5 @@
 """A Celery app that logs its worker's signals. The module is also the settings module of a Django project."""
 
-from __future__ import annotations
-
 import os
 
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": os.environ["DATABASE"]}}

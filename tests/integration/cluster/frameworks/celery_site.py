@@ -1,7 +1,5 @@
 """A Celery app with the queue and worker settings from Celery's user guide."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import time

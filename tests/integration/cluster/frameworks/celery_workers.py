@@ -1,7 +1,5 @@
 """Celery worker processes."""
 
-from __future__ import annotations
-
 from tests.integration.cluster.processes import Process, eventually
 
 

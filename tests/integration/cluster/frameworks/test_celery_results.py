@@ -1,7 +1,5 @@
 """The Celery result backend without a worker: races between writers, size limits and batched reads."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import Iterator

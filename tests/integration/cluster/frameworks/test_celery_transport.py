@@ -1,7 +1,5 @@
 """Celery's own worker and an unmodified Celery app on a real broker."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

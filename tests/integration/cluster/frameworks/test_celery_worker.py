@@ -1,7 +1,5 @@
 """Celery's worker on tq: queues, monitoring, broker outages and lifecycle signals."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Run the web framework and outbox guides, and check the options of ``manage.py tq_worker``."""
 
-from __future__ import annotations
-
 import socket
 import sys
 

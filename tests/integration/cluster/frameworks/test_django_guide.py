@@ -1,7 +1,5 @@
 """Follow the Django guide in a new environment, and then take its shop through a failover, a deploy and an outage."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

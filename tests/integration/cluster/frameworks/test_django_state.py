@@ -1,7 +1,5 @@
 """Everything that Django keeps per thread, context or process, in each place where a real worker runs code."""
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -1,7 +1,5 @@
 """The Django worker's signals after endings that need real processes."""
 
-from __future__ import annotations
-
 import json
 import sys
 

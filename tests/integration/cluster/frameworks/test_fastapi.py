@@ -1,7 +1,5 @@
 """A FastAPI server with a real worker and broker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fastapi import FastAPI

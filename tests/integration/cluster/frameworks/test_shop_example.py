@@ -1,7 +1,5 @@
 """The service from docs/examples/shop, with uvicorn, a real worker and each of its databases."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The tasks from docs/examples/multi_tenant, with an OCR service that the test controls."""
 
-from __future__ import annotations
-
 import os
 from urllib.request import urlopen
 

@@ -1,7 +1,5 @@
 """Run each example in docs/reference/client.md against a real broker and the sample worker."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Run the examples in docs/durable/ and compare their output with the pages."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Run the commands and examples in the operations and integration guides. See ``pages.py``."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The service from docs/examples/multi_tenant on three nodes, with Node.js and a browser, through killed processes."""
 
-from __future__ import annotations
-
 import hmac
 import json
 import runpy

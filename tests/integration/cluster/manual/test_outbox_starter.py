@@ -1,7 +1,5 @@
 """The starter task of the outbox guide."""
 
-from __future__ import annotations
-
 from tests.integration.cluster.pages import Reader, blocks
 from tests.integration.cluster.processes import ROOT, Sandbox
 

@@ -1,7 +1,5 @@
 """Run the fencing token example in docs/guides/idempotency.md against a real PostgreSQL server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

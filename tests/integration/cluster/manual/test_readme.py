@@ -1,7 +1,5 @@
 """Run the commands and examples in README.md against real processes. See ``pages.py``."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

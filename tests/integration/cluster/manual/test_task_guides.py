@@ -1,7 +1,5 @@
 """Run every example in the tutorial and the task guides against real processes. See ``pages.py``."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.cluster.pages import follow

@@ -5,8 +5,6 @@ starts a relay that is killed at that step, and the relay's exit code is printed
 and broker response is a step. A relay that needs fewer steps exits normally.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

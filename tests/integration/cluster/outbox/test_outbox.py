@@ -3,8 +3,6 @@
 Even if relays and brokers are killed, each committed row must produce exactly one task, and other rows none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Celery's chords, retries and revocations with an outbox."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A relay delivers the rows of its own cluster, under any address, and leaves the rows of other clusters."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """The relay on a real PostgreSQL server, with both drivers, with and without Django, and behind PgBouncer."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Real workers with ``--outbox``, and the commands that look into an outbox."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """Leader discovery in a real cluster."""
 
-from __future__ import annotations
-
 from tests.integration.cluster.processes import Broker, eventually
 
 

@@ -1,7 +1,5 @@
 """Settings and a steady load for clusters whose nodes are replaced."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

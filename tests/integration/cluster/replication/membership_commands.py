@@ -1,7 +1,5 @@
 """The ``tq cluster`` commands, run against real nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The configuration files of real nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.integration.cluster.processes import Broker

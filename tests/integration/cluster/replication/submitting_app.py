@@ -1,7 +1,5 @@
 """Tasks that submit another task with the app's own client, in a thread and in a child process."""
 
-from __future__ import annotations
-
 from tq import App, current
 
 app = App(timeout=10)

@@ -1,7 +1,5 @@
 """A node changes its addresses with only an edit of its own configuration and a restart."""
 
-from __future__ import annotations
-
 from tests.integration.cluster.processes import Broker, Sandbox, eventually, find_free_ports, start_all
 from tests.integration.cluster.replication.loaded_cluster import SETTINGS, config_of
 from tq import Client

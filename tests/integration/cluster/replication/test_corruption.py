@@ -1,7 +1,5 @@
 """Real brokers with corrupt files, and the repairs that ``tq doctor`` advises."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

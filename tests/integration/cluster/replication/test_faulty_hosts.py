@@ -1,7 +1,5 @@
 """Three real brokers, one of which has a wrong clock, a full disk or a slow disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Membership changes in a running cluster, with `tq cluster add` and `tq cluster remove`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import uuid

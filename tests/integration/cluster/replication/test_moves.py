@@ -1,7 +1,5 @@
 """Real clients and workers move to the leader, through addresses that the cluster does not advertise."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import count

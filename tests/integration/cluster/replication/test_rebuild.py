@@ -1,7 +1,5 @@
 """`tq cluster rebuild` restores a node that lost its data directory, under the same name."""
 
-from __future__ import annotations
-
 import shutil
 
 from tests.integration.cluster.processes import Broker, Sandbox, eventually, start_all, tq

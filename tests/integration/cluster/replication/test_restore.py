@@ -1,7 +1,5 @@
 """The documented restore drill: all nodes and disks are lost under load, and a backup is restored."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 

@@ -1,7 +1,5 @@
 """A node's data directory is rolled back to an older copy, as when a volume snapshot is restored."""
 
-from __future__ import annotations
-
 import shutil
 
 from tests.integration.cluster.processes import Sandbox, eventually, start_all

@@ -1,7 +1,5 @@
 """A broker that once ran as a single node connects to the cluster that its configuration lists."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -3,8 +3,6 @@
 The state is 40 MiB, sent in 40 chunks, so that a test has time to interrupt the transfer.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 

@@ -1,7 +1,5 @@
 """Three real brokers: any one can fail without losing an accepted task or applying a partial change."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

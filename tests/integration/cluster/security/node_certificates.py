@@ -1,7 +1,5 @@
 """TLS certificates for real nodes."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A client, a worker and the CLI keep working across a failover. A client without 
 the missing one.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

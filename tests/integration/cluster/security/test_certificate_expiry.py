@@ -1,7 +1,5 @@
 """A broker reports its certificate as an urgent problem only after it has expired."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

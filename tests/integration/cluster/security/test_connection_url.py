@@ -1,7 +1,5 @@
 """A connection URL connects every kind of program to a broker that requires TLS and API keys, and stays secret."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Every kind of API key works in every place where a generated one does."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Callable, Iterator

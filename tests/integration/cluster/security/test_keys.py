@@ -1,7 +1,5 @@
 """Three brokers that require API keys. The admin key comes from a file, and the other keys from the Raft log."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

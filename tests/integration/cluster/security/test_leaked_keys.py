@@ -1,7 +1,5 @@
 """An API key that is pasted into any field, URL or option never appears in a response, log or file."""
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 import pytest

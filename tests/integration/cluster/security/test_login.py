@@ -1,7 +1,5 @@
 """A web UI login at one node is valid at every node."""
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 from tests.integration.cluster.http import start_web_server

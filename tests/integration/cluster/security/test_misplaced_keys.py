@@ -3,8 +3,6 @@
 ``test_leaked_keys.py`` covers the requests that reach a broker.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable
 from contextlib import suppress

@@ -5,8 +5,6 @@ operation needs only the permissions that it declares. ``tests/unit/broker/authz
 in more detail for the wire protocol.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import closing
 from http.client import HTTPConnection

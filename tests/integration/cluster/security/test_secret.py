@@ -1,7 +1,5 @@
 """Rotating the cluster secret without downtime, as described in docs/reference/configuration.md."""
 
-from __future__ import annotations
-
 import uuid
 
 from tests.integration.cluster.processes import Sandbox, start_all

@@ -1,7 +1,5 @@
 """Three real brokers with TLS for peers and clients: an untrusted certificate, and reloading certificates."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """The app that the workers and clients of ``test_app.py`` share."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import threading

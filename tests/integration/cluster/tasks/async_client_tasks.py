@@ -1,7 +1,5 @@
 """Tasks that use ``app.async_client`` without ``async with app:``."""
 
-from __future__ import annotations
-
 import anyio
 
 from tq import App, Retry, step

@@ -1,7 +1,5 @@
 """One handler for each executor, which reports progress and stores a checkpoint for the next attempt."""
 
-from __future__ import annotations
-
 import asyncio
 
 import trio

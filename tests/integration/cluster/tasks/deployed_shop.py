@@ -1,7 +1,5 @@
 """An order service whose release, from ``RELEASE``, decides which steps it has. Every step appends to a ledger."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -1,7 +1,5 @@
 """A real cluster whose leader a test can kill."""
 
-from __future__ import annotations
-
 import attrs
 
 from tests.integration.cluster.processes import Broker, Sandbox, eventually

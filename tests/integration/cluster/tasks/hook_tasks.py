@@ -1,7 +1,5 @@
 """The app that ``test_hooks.py`` runs. Its hook records each call in a file."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The test sees each call and can delay its response. The review is requested after one second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

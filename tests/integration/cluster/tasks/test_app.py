@@ -1,7 +1,5 @@
 """An app against a real broker and worker: arguments, results, errors and verdicts, end to end."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

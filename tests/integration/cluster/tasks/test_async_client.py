@@ -1,7 +1,5 @@
 """``app.async_client`` works in a worker's tasks as it does with a test broker."""
 
-from __future__ import annotations
-
 from tests.integration.cluster.processes import ROOT, Sandbox
 from tests.integration.cluster.tasks import async_client_tasks as tasks
 from tq import Client

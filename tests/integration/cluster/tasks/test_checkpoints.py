@@ -1,7 +1,5 @@
 """Progress and checkpoints in each executor, across kills of the worker and the broker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 Each order from docs/examples/durable_tasks must resume where it stopped, and be charged once or charged and refunded.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """An order service on three real nodes survives an incompatible deploy and its rollback, with fallback workers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any

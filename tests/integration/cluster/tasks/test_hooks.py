@@ -1,7 +1,5 @@
 """Completion hooks with real brokers and workers. ``TQ_LONG=1`` uses more tasks and failures."""
 
-from __future__ import annotations
-
 import os
 
 import attrs

@@ -1,7 +1,5 @@
 """What the CLI, the metrics, the web UI and ``/scale`` report about tasks that named limits block."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 The outcomes must match the guides. ``TQ_LONG=1`` uses 10,000 tasks, and ten failovers for the schedule.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from random import Random

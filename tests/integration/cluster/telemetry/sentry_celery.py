@@ -1,7 +1,5 @@
 """A Celery app that reports failures through Sentry's own Celery integration."""
 
-from __future__ import annotations
-
 import logging
 import os
 

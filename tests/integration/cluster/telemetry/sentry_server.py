@@ -1,7 +1,5 @@
 """A local server that receives envelopes from the Sentry SDK."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An app that reports failures to Sentry, configured as in docs/operations/monitoring.md."""
 
-from __future__ import annotations
-
 import logging
 
 import sentry_sdk

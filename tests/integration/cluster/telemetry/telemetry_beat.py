@@ -1,7 +1,5 @@
 """A Celery app with Sentry's cron monitoring and OpenTelemetry's Celery instrumentation."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

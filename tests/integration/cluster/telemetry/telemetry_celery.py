@@ -1,7 +1,5 @@
 """A Celery app that initializes Sentry in the worker's main process, and OpenTelemetry in each pool process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

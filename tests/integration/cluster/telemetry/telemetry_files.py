@@ -1,7 +1,5 @@
 """Sentry and OpenTelemetry setups that write to the file in TELEMETRY_FILE, and only when tq flushes them."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """An app with SentryWorker, and TracingWorker on a provider that is not the global one."""
 
-from __future__ import annotations
-
 import os
 import signal
 

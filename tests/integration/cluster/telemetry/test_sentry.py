@@ -1,7 +1,5 @@
 """Task failures as a Sentry server receives them."""
 
-from __future__ import annotations
-
 import pytest
 from celery import Celery
 

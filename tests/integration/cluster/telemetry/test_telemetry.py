@@ -1,7 +1,5 @@
 """What Sentry and OpenTelemetry receive from real workers that crash, restart and stop."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Smoke tests of the benchmarks on real processes. They check that values are measured, not how good they are."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """``make cluster`` and its related commands, on free ports and in a temporary directory."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """``make demo`` with fewer files: its output, and its cleanup."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

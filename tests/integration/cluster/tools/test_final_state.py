@@ -1,7 +1,5 @@
 """The torture test's comparison of nodes that have stopped at different indexes."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from pathlib import Path

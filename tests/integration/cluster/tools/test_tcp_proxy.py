@@ -1,7 +1,5 @@
 """The TCP proxy that injects network faults between nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

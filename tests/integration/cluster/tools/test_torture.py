@@ -1,7 +1,5 @@
 """Short runs of ``make torture``, with the same faults and the same checker."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """The browser for tests of the web UI."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

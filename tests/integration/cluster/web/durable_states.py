@@ -1,7 +1,5 @@
 """Puts durable tasks into the states that the web UI shows, without running their code."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """The tasks of ``test_workflow_page.py``. No worker serves the queue ``idle``."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Any

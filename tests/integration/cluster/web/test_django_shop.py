@@ -1,7 +1,5 @@
 """The example shop's web UI in a real browser, behind Django's login."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """The example workers in JavaScript and Go, with a handler that waits until the test releases it or it is stopped."""
 
-from __future__ import annotations
-
 import http.client
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """The web UI and the worker's log show the error of a step that is waiting for its next try."""
 
-from __future__ import annotations
-
 import urllib.request
 
 from tests.integration.cluster.processes import Sandbox, eventually

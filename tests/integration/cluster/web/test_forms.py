@@ -1,7 +1,5 @@
 """Every form of the web UI, as a browser sends it with its initial values. Only required fields are filled in."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """OpenAPI Generator's TypeScript client compiles in strict mode, and works against a broker."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

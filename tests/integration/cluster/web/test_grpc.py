@@ -1,7 +1,5 @@
 """The gRPC API of a real broker, called through stubs that grpcio-tools generates."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import re

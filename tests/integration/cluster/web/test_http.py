@@ -1,7 +1,5 @@
 """The HTTP API against a real broker."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

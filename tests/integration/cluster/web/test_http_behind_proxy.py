@@ -1,7 +1,5 @@
 """The web UI under a proxy's path prefix, and its links to logs."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Groups in the HTTP API and the web UI."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 import pytest

@@ -1,7 +1,5 @@
 """The HTTP API with different kinds of API keys, against a real broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -3,8 +3,6 @@
 The visitor uses plain HTTP, over which browsers send the least information about a form's origin.
 """
 
-from __future__ import annotations
-
 import http.client
 import re
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Valid requests must be accepted, invalid requests must be rejected, and responses must match their schemas.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -3,8 +3,6 @@
 The queue is embedded, so its broker would accept every request. Only the web UI's own checks can reject one.
 """
 
-from __future__ import annotations
-
 import html
 import io
 import re

@@ -1,7 +1,5 @@
 """A Django test of the mounted web UI gets a warning only if it opens the project's real queue."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

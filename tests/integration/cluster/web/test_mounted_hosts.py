@@ -1,7 +1,5 @@
 """The guide's views under real servers, behind a proxy that terminates TLS, replaces Host and removes a path prefix."""
 
-from __future__ import annotations
-
 import ssl
 import sys
 

@@ -1,7 +1,5 @@
 """The built-in web UI connects to its broker through a Unix socket, and forwards the visitor's address."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.integration.cluster.http import WebServer

@@ -1,7 +1,5 @@
 """The broker's built-in web UI. Its process starts on the first request and exits with the broker."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The web UI in a real browser against a real broker: every page, the buttons, and the escaping of user data."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Cancelling, retrying and reading a whole workflow through the CLI, the HTTP API and the web UI."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The page of a whole workflow, and the pages that lead from it to a fix, in a real browser."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

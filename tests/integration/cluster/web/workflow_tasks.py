@@ -1,7 +1,5 @@
 """The tasks of ``test_whole_workflows.py``. Its worker serves only the queue ``served``."""
 
-from __future__ import annotations
-
 import anyio
 
 from tq import App, Workflow, group

@@ -1,7 +1,5 @@
 """Handlers that log and then fail, in a module that configures ``logging`` at import time."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import logging.config

@@ -1,7 +1,5 @@
 """A tq app and a Celery app whose tasks record the application's own Prometheus metrics."""
 
-from __future__ import annotations
-
 import os
 import signal
 

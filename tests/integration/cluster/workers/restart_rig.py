@@ -1,7 +1,5 @@
 """Starts a real worker with the handlers of ``restart_handlers.py``, and observes its tasks and processes."""
 
-from __future__ import annotations
-
 import subprocess
 
 import attrs

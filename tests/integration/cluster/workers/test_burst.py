@@ -1,7 +1,5 @@
 """Real workers with ``--burst``. ``tests/unit/worker/session/test_burst.py`` has the table of cases."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import sys

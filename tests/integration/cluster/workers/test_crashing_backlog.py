@@ -1,7 +1,5 @@
 """A backlog on real workers, in which a few tasks kill their worker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.integration.cluster.processes import SHORT_LEASES, Sandbox, eventually

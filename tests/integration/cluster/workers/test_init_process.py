@@ -1,7 +1,5 @@
 """How long the init program of a container waits for the processes that outlive its worker."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

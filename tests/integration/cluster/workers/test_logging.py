@@ -1,7 +1,5 @@
 """Log records of tasks in the worker's log, in the user's handlers, and in stored errors."""
 
-from __future__ import annotations
-
 import json
 
 from tests.integration.cluster.processes import ROOT, Broker, Sandbox

@@ -1,7 +1,5 @@
 """How a real worker's processes start and end: launchers, cleanup during a shutdown, and crashes."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """A program belongs to the attempt that has started it: for each host, each way to start it, and each way to stop."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

@@ -1,7 +1,5 @@
 """The restart policy with real workers: replacements, blocked tasks, subprocesses and failed restarts."""
 
-from __future__ import annotations
-
 import os
 import signal
 from urllib.error import HTTPError

@@ -4,8 +4,6 @@ To test the largest sizes at 1, 10 and 100 Mbit/s, set ``TQ_TEST_SLOW_LINKS=1`` 
 That takes about 40 minutes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import ExitStack

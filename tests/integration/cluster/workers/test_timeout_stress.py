@@ -1,7 +1,5 @@
 """A short form of ``python -m tests.tools.timeouts``."""
 
-from __future__ import annotations
-
 from tests.integration.cluster.processes import Sandbox
 from tests.tools.timeouts.__main__ import run
 

@@ -1,7 +1,5 @@
 """Real workers and a real broker: crashes, cancellation, timeouts and signals."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Worker recycling, reloading, resources and queue order, with real processes."""
 
-from __future__ import annotations
-
 import signal
 import textwrap
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """``tq worker --metrics`` with real workers, child processes and restarts."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Handlers that misuse their process. In every executor, only their own task may be affected."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 

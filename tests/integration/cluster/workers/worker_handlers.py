@@ -1,7 +1,5 @@
 """Handlers for tests of real workers. They record their activity in files in the directory ``TQ_TEST_FOLDER``."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

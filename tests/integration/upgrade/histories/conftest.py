@@ -1,7 +1,5 @@
 """Fixtures that open the recording which ``@archived`` selects, with only the current code."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -5,8 +5,6 @@ ledger of the effects so far. The tests resume every archive that they find, so 
 Never record an archive again, and keep each program able to resume its archives.
 """
 
-from __future__ import annotations
-
 import json
 import lzma
 import shutil

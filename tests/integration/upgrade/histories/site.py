@@ -1,7 +1,5 @@
 """Runs one of ``programs/`` with a single broker, either to record an archive or to resume one."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A real Kubernetes control plane on a simulated host: etcd, the API server and the controller manager."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """A Kubernetes namespace and a working directory, in which a test follows docs/operations/kubernetes.md."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

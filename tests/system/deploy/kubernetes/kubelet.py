@@ -1,7 +1,5 @@
 """A stand-in for the scheduler and the kubelet, because a real kubelet changes settings of the whole machine."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from datetime import UTC, datetime

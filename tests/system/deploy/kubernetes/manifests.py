@@ -1,7 +1,5 @@
 """Generates the manifests in deploy/kubernetes/ from the Helm chart. Run it with ``make manifests``."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

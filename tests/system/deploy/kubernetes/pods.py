@@ -1,7 +1,5 @@
 """The two ways in which the stand-in kubelet runs a pod: as a real process, or as a simulated broker."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import re

@@ -1,7 +1,5 @@
 """The parts of the documentation and of the image that the Kubernetes tests run."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The chart renders valid resources from valid values, and rejects other values with an error that names them."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

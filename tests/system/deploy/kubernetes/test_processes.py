@@ -1,7 +1,5 @@
 """Follows docs/operations/kubernetes.md with every container as a real process, so that a wrong flag or path fails."""
 
-from __future__ import annotations
-
 import base64
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Updates keep the quorum. The controllers and the updater are real, and the brokers are simulated."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.system.deploy.kubernetes.installation import UPGRADE, Installation

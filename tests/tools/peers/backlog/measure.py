@@ -1,7 +1,5 @@
 """Fills a backlog for each system, and times a new worker on it."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

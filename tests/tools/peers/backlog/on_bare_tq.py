@@ -1,7 +1,5 @@
 """A consumer of tq's protocol without heartbeats, threads or error handling, like the plain pika consumer."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

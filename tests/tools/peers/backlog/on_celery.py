@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from tests.tools.peers.on_celery import app, submit
 
 __all__ = ["app", "submit"]

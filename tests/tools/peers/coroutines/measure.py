@@ -3,8 +3,6 @@
 In every system, an accepted task is on disk. Each measurement starts its own servers, so that their stores are empty.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import statistics

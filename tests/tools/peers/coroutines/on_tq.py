@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import psycopg
 
 from tests.support.outbox import begin_outbox

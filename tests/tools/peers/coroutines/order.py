@@ -1,7 +1,5 @@
 """The Pydantic model that every task receives."""
 
-from __future__ import annotations
-
 import itertools
 
 from pydantic import BaseModel

@@ -4,8 +4,6 @@ It submits one task to connect, and then floods the queue for SECONDS. It prints
 their rate. After that, it submits one task for each line of input, in a transaction if the line is ``TRANSACTION``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import os

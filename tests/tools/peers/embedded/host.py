@@ -1,7 +1,5 @@
 """The web application that embeds a queue. Its arguments are the adapter's name, the slot count and the port."""
 
-from __future__ import annotations
-
 import sys
 import time
 from importlib import import_module

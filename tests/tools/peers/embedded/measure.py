@@ -13,8 +13,6 @@
   rate, a faster queue does more work.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """DBOS starts workflows directly in its thread pool, which avoids the polling and the extra write of its queues."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing

@@ -1,7 +1,5 @@
 """Huey's consumer runs in threads of the host. It has no steps."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The bare application, which runs a task within the request."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 from tests.tools.peers.embedded.work import work

@@ -1,7 +1,5 @@
 """Runs the web application, and observes it together with its child processes."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import sys

@@ -1,7 +1,5 @@
 """The body of every system's tasks and steps. It counts its runs, and a gate blocks it while a backlog is submitted."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

@@ -3,8 +3,6 @@
 In every system, each step writes one byte to a pipe, and its result is on disk before the next step starts.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An Absurd client has only one connection, so each concurrent function uses its own client."""
 
-from __future__ import annotations
-
 import os
 import threading
 from typing import Any

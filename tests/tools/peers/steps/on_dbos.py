@@ -1,7 +1,5 @@
 """DBOS runs workflows in threads of the process that starts them."""
 
-from __future__ import annotations
-
 import os
 
 from dbos import DBOS

@@ -1,7 +1,5 @@
 """Starts a Restate server and registers a worker, on free ports and with telemetry disabled."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import subprocess

@@ -3,8 +3,6 @@
 Run it as ``python -m tests.tools.peers.steps.starting MODULE PIPE``.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 from concurrent.futures import Future, ThreadPoolExecutor

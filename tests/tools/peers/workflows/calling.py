@@ -1,7 +1,5 @@
 """Runs the workflows of the module that the argument names, and prints the tasks per second of each."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 import time

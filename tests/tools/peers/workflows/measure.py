@@ -1,7 +1,5 @@
 """Starts each system's broker and worker, and measures its workflows from a new process in every round."""
 
-from __future__ import annotations
-
 import os
 import statistics
 import subprocess

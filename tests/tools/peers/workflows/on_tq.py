@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from tests.tools.peers.workflows import ATTEMPTS, CHAIN_LENGTH, TIMEOUT_SECONDS
 from tq import App, Retry, group
 

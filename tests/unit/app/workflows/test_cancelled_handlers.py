@@ -1,7 +1,5 @@
 """Which cancelled error handlers a workflow's retry restores."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.app.shop import Shop

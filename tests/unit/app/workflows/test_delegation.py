@@ -1,7 +1,5 @@
 """A task that returns a workflow finishes when that workflow does, with its result."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

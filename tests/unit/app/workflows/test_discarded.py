@@ -1,7 +1,5 @@
 """A task that drops a workflow, or returns it in the wrong form, stops with the fix and repeats no effect."""
 
-from __future__ import annotations
-
 import asyncio
 from copy import copy
 from functools import cache

@@ -1,7 +1,5 @@
 """Groups: results as a list or page by page, failed members, and groups that need several requests."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
 from contextlib import nullcontext
 from typing import Any

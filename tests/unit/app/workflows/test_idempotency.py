@@ -1,7 +1,5 @@
 """One idempotency key for a whole workflow."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

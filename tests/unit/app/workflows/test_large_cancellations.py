@@ -1,7 +1,5 @@
 """No task of a group or workflow starts after its cancellation has returned, however many log entries that takes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.app.shop import ONCE, Shop

@@ -1,7 +1,5 @@
 """An error handler runs for each failure, also after a retry."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.app.shop import ONCE, WORK_S, Shop

@@ -1,7 +1,5 @@
 """Results are converted to the declared type, whether they come from a task, a group or a returned workflow."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 from collections.abc import AsyncIterable, Collection, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The start times and time limits of retried tasks."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The requests and dependencies with which a workflow is submitted."""
 
-from __future__ import annotations
-
 from functools import reduce
 from uuid import UUID
 

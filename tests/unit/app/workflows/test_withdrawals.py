@@ -1,7 +1,5 @@
 """A retry restarts a task that was cancelled on its own only if it names that task, or selects the state."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import pytest

@@ -1,7 +1,5 @@
 """Chains: passing results, handling errors, cancelling, and rejecting invalid workflows."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import re

@@ -1,7 +1,5 @@
 """A node that requires API keys."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import attrs

@@ -1,7 +1,5 @@
 """Tests for reading ``auth.admin_key_file``."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from types import SimpleNamespace

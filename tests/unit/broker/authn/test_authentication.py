@@ -1,7 +1,5 @@
 """Tests for authentication on one node. ``tests/simulation/cluster/test_keys.py`` covers three nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for API key warnings, usage tracking and the logging of rejections."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for password checks, which run in the background and slow down guessing."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.authn.guarded import ADMIN, Guarded

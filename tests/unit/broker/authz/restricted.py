@@ -1,7 +1,5 @@
 """Fixtures for an API key that is restricted to some queues."""
 
-from __future__ import annotations
-
 from tests.unit.broker.authn.guarded import ADMIN, Guarded, make_key
 from tests.unit.broker.rig import Peer, task, task_id
 

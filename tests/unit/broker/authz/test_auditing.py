@@ -1,7 +1,5 @@
 """The audit log shows a rejected change as one row with its outcome."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

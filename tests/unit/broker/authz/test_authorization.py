@@ -1,7 +1,5 @@
 """Tests that each request requires exactly the permission that the documentation lists."""
 
-from __future__ import annotations
-
 import re
 from functools import reduce
 from operator import or_

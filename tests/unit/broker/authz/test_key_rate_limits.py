@@ -1,7 +1,5 @@
 """Tests for the request rate limit of API keys."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import pytest

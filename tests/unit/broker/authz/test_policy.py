@@ -5,8 +5,6 @@ change those queues. ``ROWS`` lists every request of the protocol, so a new requ
 there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

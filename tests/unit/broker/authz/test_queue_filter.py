@@ -1,7 +1,5 @@
 """Tests that other queues do not exist for a restricted API key, whatever happens in them."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An API key that is bound to queues learns nothing from ids and keys that belong to other queues."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

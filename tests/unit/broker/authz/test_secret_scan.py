@@ -1,7 +1,5 @@
 """Tests that a misplaced secret is never stored, and that a leaked one can be revoked by pasting it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for clock skew detection. With three or more clocks, the wrong one is identified. With two, it cannot be."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq import limits

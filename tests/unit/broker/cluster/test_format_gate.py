@@ -1,7 +1,5 @@
 """Tests that a log format is written only after every voter has reported support for it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the pace of a follower's FORWARDED notices."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from tests.unit.broker.core.plain_requester import Plain

@@ -1,7 +1,5 @@
 """Tests for holding requests while there is no leader."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

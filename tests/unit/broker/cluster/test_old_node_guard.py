@@ -1,7 +1,5 @@
 """Tests that a node with an old state neither writes to, nor stays in, a cluster of an old release."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.broker.cluster.format_gate import FormatGate

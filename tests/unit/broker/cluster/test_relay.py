@@ -3,8 +3,6 @@
 The tests deliver the messages between the brokers explicitly, so any of them can be delayed or lost.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 import pytest

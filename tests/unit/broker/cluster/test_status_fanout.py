@@ -1,7 +1,5 @@
 """Tests for collecting status reports from the other nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.broker.cluster.status_fanout import (

@@ -1,7 +1,5 @@
 """A minimal implementation of the ``Requester`` protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

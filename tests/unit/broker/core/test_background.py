@@ -1,7 +1,5 @@
 """Tests for the background job runners."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 

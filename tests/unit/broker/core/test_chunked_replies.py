@@ -1,7 +1,5 @@
 """Tests that large responses are computed in chunks, without blocking other clients."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.cost import count_bytecodes

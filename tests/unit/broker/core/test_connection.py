@@ -1,7 +1,5 @@
 """Tests for a connection's output buffer and its cleanup."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the timer heap."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.broker.core.deadlines import Deadlines

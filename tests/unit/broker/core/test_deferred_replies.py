@@ -1,7 +1,5 @@
 """Tests for responses that are sent after the handler has returned."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.broker.core.deferred_replies import make_responder, run_or_send_error

@@ -1,7 +1,5 @@
 """Tests that one connection's buffered requests cannot monopolize the event loop."""
 
-from __future__ import annotations
-
 from tests.unit.broker.rig import BrokerRig
 from tq.broker.cluster.relay import REQUEST
 from tq.broker.core import framing

@@ -1,7 +1,5 @@
 """Tests for the latency histogram."""
 
-from __future__ import annotations
-
 from tq.broker.core.histogram import BOUNDS_S, Histogram
 
 

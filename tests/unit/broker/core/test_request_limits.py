@@ -1,7 +1,5 @@
 """Tests for request size limits and command size estimates."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.rig import SESSION, BrokerRig, connect_with_task, task, task_id

@@ -1,7 +1,5 @@
 """The name and the address under which a client's changes are recorded."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for request routing and for tracking the leader."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Lets a broker read the requests of several clients in one batch."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.unit.broker.rig import BrokerRig, Peer

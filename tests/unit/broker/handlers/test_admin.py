@@ -1,7 +1,5 @@
 """Tests for the administrative request handlers."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.rig import SESSION, BrokerRig, connect_with_task

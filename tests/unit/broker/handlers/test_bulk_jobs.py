@@ -1,7 +1,5 @@
 """Tests for the requests that start, list, stop and preview bulk operations."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the running steps that the leader keeps."""
 
-from __future__ import annotations
-
 from tests.unit.broker.rig import BrokerRig, task, task_id
 from tq.model.positions import GRANT_FENCE
 from tq.protocol import messages as m

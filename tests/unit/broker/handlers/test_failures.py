@@ -1,7 +1,5 @@
 """Tests for grouping failed tasks by their error."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.cost import count_bytecodes

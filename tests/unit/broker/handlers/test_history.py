@@ -1,7 +1,5 @@
 """Tests for the time series that each node records and that the responding node merges."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

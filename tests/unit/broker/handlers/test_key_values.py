@@ -1,7 +1,5 @@
 """Tests for the key-value store: writes, reads, waiting reads and expiry."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.rig import BrokerRig, Peer

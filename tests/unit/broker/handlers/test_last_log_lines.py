@@ -1,7 +1,5 @@
 """The log lines that a worker sends for an attempt whose end the broker records."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

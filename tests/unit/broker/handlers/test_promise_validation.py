@@ -1,7 +1,5 @@
 """Tests that a promise value of the wrong type is rejected, because only the first completion counts."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, Literal
 from uuid import UUID

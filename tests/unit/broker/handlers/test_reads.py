@@ -1,7 +1,5 @@
 """Tests for reading tasks and queues, and for the index at which reads are served."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.rig import BrokerRig, complete, connect_with_task, release, task, task_id

@@ -1,7 +1,5 @@
 """The `schedule` permission: an API key manages its own schedules and no others."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """An app's tasks are proposed together whatever their options and API key, and each is still checked on its own."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Single submissions that are proposed together get the same responses as when each is handled separately."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the worker request handlers."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.rig import SESSION, BrokerRig, complete, connect_with_task, fail, release, task, task_id

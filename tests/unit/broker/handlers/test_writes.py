@@ -1,7 +1,5 @@
 """Tests for the client write handlers."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.rig import BrokerRig, fail, task, task_id

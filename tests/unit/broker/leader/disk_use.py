@@ -1,7 +1,5 @@
 """Fake disk usage."""
 
-from __future__ import annotations
-
 
 class Use:
     def __init__(self, reusable=0, log=0, coming=0, dirty=0):

@@ -1,7 +1,5 @@
 """Helpers for workers whose claims are parked."""
 
-from __future__ import annotations
-
 
 def parked_workers(rig, count, n=1, wait_ms=20_000, types=("work",), queues=("default",), first=101):
     """Return workers with one parked claim each, as ``(peer, session, rid)``."""

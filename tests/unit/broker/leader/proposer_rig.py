@@ -1,7 +1,5 @@
 """A proposer with a fake log, clock and format gate."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

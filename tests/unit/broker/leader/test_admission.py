@@ -1,7 +1,5 @@
 """Under overload, workers are served first and submitters are slowed down."""
 
-from __future__ import annotations
-
 import os
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """Tests that workers wait while a limit is reached, wake when it opens, and cause no log entries in between."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.leader.parked_claims import fed, parked_workers

@@ -1,7 +1,5 @@
 """Tests for proposing, parking and waking claims."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.cost import count_bytecodes

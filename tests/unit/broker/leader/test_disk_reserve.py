@@ -1,7 +1,5 @@
 """Tests for the preallocated disk reserve."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

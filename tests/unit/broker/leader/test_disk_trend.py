@@ -1,7 +1,5 @@
 """Tests for the forecast of when the disk will be full."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.broker.leader.disk_watch import SAMPLE_INTERVAL_MS, SAMPLES_MIN, DiskTrend

@@ -1,7 +1,5 @@
 """Tests for the free space watermark and the reserve."""
 
-from __future__ import annotations
-
 import attrs
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for limiting log entries by their cost."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.leader.proposer_rig import Rig

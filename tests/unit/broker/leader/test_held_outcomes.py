@@ -1,7 +1,5 @@
 """A completion joins the next log entry, unless something may be waiting for it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

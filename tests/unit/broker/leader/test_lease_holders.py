@@ -1,7 +1,5 @@
 """Tests that cancellations reach the task's worker, and that undelivered grants are released."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.rig import BrokerRig, cancelled, connect_with_task, lease, task, task_id

@@ -1,7 +1,5 @@
 """Tests for the leader's table of sessions and leases."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.broker.leader.leases import CLOCK_STEP_MS_MAX, REPROPOSE_MS, LeaseTable

@@ -1,7 +1,5 @@
 """Tests that claims and steps wait at the leader for named limits, in order and without writing log entries."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.leader.parked_claims import fed, parked_workers

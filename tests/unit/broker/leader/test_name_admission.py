@@ -1,7 +1,5 @@
 """Tests that commands with new names wait at the name limit until unused names are reclaimed."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.rig import BrokerRig, Peer, task, task_id

@@ -1,7 +1,5 @@
 """Tests for replacing a member's data directory, on the leader of a simulated Raft group."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for group commit."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster.next_format import NEXT, add_next_format

@@ -1,7 +1,5 @@
 """Tests for estimating a lagging follower's progress from the bytes that it lacks each second."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import attrs

@@ -1,7 +1,5 @@
 """Tests for the disk reserve of an embedded queue."""
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import closing

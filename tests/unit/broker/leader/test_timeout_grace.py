@@ -1,7 +1,5 @@
 """An outage keeps the results that were ready in time, and no others."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

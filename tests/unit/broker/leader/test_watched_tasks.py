@@ -1,7 +1,5 @@
 """Tests that a hook's grant includes the watched task only where that is small and the worker may read it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.rig import BrokerRig, complete, fail, task, task_id

@@ -1,7 +1,5 @@
 """Tests for preparing a data directory for a rebuild."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.broker.offline import rebuild

@@ -1,7 +1,5 @@
 """Tests for applying entries and checkpointing the store."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import attrs

@@ -1,7 +1,5 @@
 """Tests for creating a backup and reading it in chunks."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Any
 

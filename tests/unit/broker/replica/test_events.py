@@ -1,7 +1,5 @@
 """Tests for the event stream."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for keeping more of the log while a member is behind."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

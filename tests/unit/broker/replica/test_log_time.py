@@ -1,7 +1,5 @@
 """Tests for log time."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.broker.replica.log_time import LogTime

@@ -1,7 +1,5 @@
 """Tests for publish/subscribe: delivery, buffering between polls, and limits."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.cost import count_bytecodes

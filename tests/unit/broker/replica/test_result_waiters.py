@@ -1,7 +1,5 @@
 """Tests for waiting on tasks and log indexes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.cost import count_bytecodes

@@ -1,7 +1,5 @@
 """Tests for installing snapshots on a follower."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.snapshot_rig import SnapshotRig

@@ -1,7 +1,5 @@
 """Tests for the combination of snapshot creation and installation."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.snapshot_rig import SnapshotRig

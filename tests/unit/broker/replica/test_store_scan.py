@@ -1,7 +1,5 @@
 """The daily scan and the verification of copies, on real stores."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import closing, suppress

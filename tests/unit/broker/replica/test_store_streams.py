@@ -1,7 +1,5 @@
 """Tests for streaming a real LMDB store to several receivers."""
 
-from __future__ import annotations
-
 import os
 import random
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Tests for starting event subscriptions at the right position."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import attrs

@@ -1,7 +1,5 @@
 """Tests for the leader's retained streams: offsets, restarts, gaps and limits."""
 
-from __future__ import annotations
-
 import uuid
 
 import pytest

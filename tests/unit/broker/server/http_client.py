@@ -1,7 +1,5 @@
 """A minimal HTTP client for the health and metrics server."""
 
-from __future__ import annotations
-
 import trio
 
 

@@ -1,7 +1,5 @@
 """A client listener on a loopback socket, and a client for it."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests for a node's listening addresses, and for the security that exposed ones require."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for reloading certificates on a running node, and for expiry warnings."""
 
-from __future__ import annotations
-
 import shutil
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

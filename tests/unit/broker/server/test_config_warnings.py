@@ -1,7 +1,5 @@
 """Tests that ineffective settings cause warnings, and that conflicting listeners are rejected."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the descriptor budget and for evicting connections."""
 
-from __future__ import annotations
-
 import resource
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the health and metrics server."""
 
-from __future__ import annotations
-
 import errno
 import json
 import socket

@@ -1,7 +1,5 @@
 """Tests for the client listener on loopback sockets. Tests that only wait use trio's virtual clock."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

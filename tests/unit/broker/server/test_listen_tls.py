@@ -1,7 +1,5 @@
 """Tests for TLS clients on real sockets, including the errors that each side sees after a mismatch."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests in which three nodes connect over real sockets and exchange messages."""
 
-from __future__ import annotations
-
 import copy
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests for systemd notifications, with a datagram socket as systemd and a virtual clock."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator

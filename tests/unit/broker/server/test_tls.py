@@ -1,7 +1,5 @@
 """Tests for TLS between nodes, which need certificates from the cluster's CA, and for certificate warnings."""
 
-from __future__ import annotations
-
 import ssl
 from datetime import UTC, datetime, timedelta
 from ipaddress import IPv4Address

@@ -1,7 +1,5 @@
 """Tests for the limit on the work of one turn of the event loop."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 

@@ -1,7 +1,5 @@
 """TLS connections to a client listener."""
 
-from __future__ import annotations
-
 import ssl
 
 import trio

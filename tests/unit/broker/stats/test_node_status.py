@@ -1,7 +1,5 @@
 """Tests for deriving the leader, the lag and the failure tolerance from the nodes' reports."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

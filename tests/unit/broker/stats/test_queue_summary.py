@@ -1,7 +1,5 @@
 """Tests that the shared queue summary is correct and fresh, and that its cost depends on what has changed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

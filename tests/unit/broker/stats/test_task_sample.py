@@ -1,7 +1,5 @@
 """A task sample is bounded, and represents all tasks that were added."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.broker.stats.task_sample import SAMPLES_MAX, TaskSample

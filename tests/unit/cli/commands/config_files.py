@@ -1,7 +1,5 @@
 """Configuration files from ``tq config init``."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Sample events for CLI tests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.unit.cli.fake import ID

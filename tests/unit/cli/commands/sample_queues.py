@@ -1,7 +1,5 @@
 """Sample queues, and helpers that read the CLI's tables."""
 
-from __future__ import annotations
-
 from tq.client.models import QueueInfo
 
 QUEUES = [

@@ -1,7 +1,5 @@
 """Tests for ``tq backup`` and ``tq restore``, with a fake cluster and real files."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

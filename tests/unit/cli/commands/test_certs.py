@@ -1,7 +1,5 @@
 """Tests for ``tq certs``."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

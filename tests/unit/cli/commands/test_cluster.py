@@ -1,7 +1,5 @@
 """Tests for ``tq cluster-status``, ``tq cluster wait-ready`` and ``tq cluster transfer``."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

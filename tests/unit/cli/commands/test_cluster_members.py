@@ -1,7 +1,5 @@
 """Tests for ``tq cluster add`` and ``tq cluster remove``, with a fake cluster that advances on each poll."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for ``tq cluster rebuild``, with a fake cluster and a real data directory."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for ``tq cluster roll``, with a fake cluster whose clock advances when the command sleeps."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests for ``tq complete``."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that brokers and clients accept the files that ``tq config init --host`` writes."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

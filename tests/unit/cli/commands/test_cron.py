@@ -1,7 +1,5 @@
 """Tests for ``tq cron``, against an in-memory broker."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for the event output and cluster files of ``tq dev``. The integration tests run it with real processes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the findings and exit code of ``tq doctor``."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

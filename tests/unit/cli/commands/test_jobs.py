@@ -1,7 +1,5 @@
 """Tests for ``tq jobs``."""
 
-from __future__ import annotations
-
 import json
 
 import attrs

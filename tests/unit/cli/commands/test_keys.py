@@ -1,7 +1,5 @@
 """Tests for ``tq keys`` and ``tq audit``, against an in-memory broker."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

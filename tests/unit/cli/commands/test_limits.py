@@ -1,7 +1,5 @@
 """Tests for ``tq limits``, and for the client methods that it calls, against a broker in memory."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for ``tq resolve``, and for how ``tq explain`` and ``tq status`` show paused tasks and running steps."""
 
-from __future__ import annotations
-
 import json
 
 import attrs

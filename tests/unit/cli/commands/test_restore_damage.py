@@ -1,7 +1,5 @@
 """``tq restore`` on a data directory with a corrupt store, or with a log entry that cannot be applied."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path

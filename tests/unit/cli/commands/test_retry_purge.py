@@ -1,7 +1,5 @@
 """Tests for ``tq retry`` and ``tq purge``, including confirmations, dry runs and progress."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the step selection of ``tq run-again``."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

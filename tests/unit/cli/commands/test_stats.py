@@ -1,7 +1,5 @@
 """Tests for ``tq stats``."""
 
-from __future__ import annotations
-
 import json
 
 from tests.unit.cli.fake import FakeClient, run

@@ -1,7 +1,5 @@
 """Tests for ``tq stream``."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

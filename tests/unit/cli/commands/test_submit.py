@@ -1,7 +1,5 @@
 """Tests for ``tq submit``, and for the error reporting that all commands share."""
 
-from __future__ import annotations
-
 import errno
 import json
 from pathlib import Path

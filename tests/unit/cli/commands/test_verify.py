@@ -1,7 +1,5 @@
 """Tests for the output and exit code of ``tq verify``. The simulator's own tests cover the runs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

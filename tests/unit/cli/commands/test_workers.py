@@ -1,7 +1,5 @@
 """Tests for ``tq workers``."""
 
-from __future__ import annotations
-
 import json
 
 from tests.unit.cli.fake import ID, NOW, FakeClient, run

@@ -1,7 +1,5 @@
 """Tests for ``tq submit --app``, which takes the queue and parameters from the task's definition."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

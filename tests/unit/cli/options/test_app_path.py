@@ -1,7 +1,5 @@
 """Tests for resolving the ``MODULE[:APP]`` argument."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

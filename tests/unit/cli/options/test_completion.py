@@ -1,7 +1,5 @@
 """Tests for shell completion and for warnings about unknown queues."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

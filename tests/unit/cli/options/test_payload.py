@@ -1,7 +1,5 @@
 """Tests for reading payloads, and for rejecting those that cannot be what the user meant."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

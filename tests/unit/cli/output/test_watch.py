@@ -1,7 +1,5 @@
 """Tests for ``--watch``, which works the same way in every command."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The client's API key and audit methods, against a complete broker."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq import Conflict, InvalidRequest, InvalidState, NotFound

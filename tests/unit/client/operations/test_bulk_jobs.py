@@ -1,7 +1,5 @@
 """Bulk operations against a real state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

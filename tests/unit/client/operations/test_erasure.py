@@ -1,7 +1,5 @@
 """The filter ``owner``, ``Client.erase`` and ``tq erase``."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from uuid import UUID

@@ -1,7 +1,5 @@
 """The client's group methods, against an in-memory broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from uuid import uuid4
 

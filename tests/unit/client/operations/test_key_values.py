@@ -1,3 +1,1 @@
 """Ranked key-value writes on clusters that do not support ranks yet."""
-
-from __future__ import annotations

@@ -1,7 +1,5 @@
 """Pausing, resuming and configuring queues: the requests, the replies and the resulting state."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator

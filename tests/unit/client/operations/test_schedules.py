@@ -1,7 +1,5 @@
 """The client's schedule methods, against an in-memory broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """Reading the states of many tasks, in one request if the broker supports it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.unit.client.fake_broker import FakeBroker

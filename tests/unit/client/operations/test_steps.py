@@ -1,7 +1,5 @@
 """Decoding of step history rows."""
 
-from __future__ import annotations
-
 from tq.client.ids import to_text
 from tq.client.operations.steps import StepInfo, decode_step_info, merge_by_key
 from tq.model import step_record

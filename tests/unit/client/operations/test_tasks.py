@@ -1,3 +1,1 @@
 """Cancelling a task by its unique key."""
-
-from __future__ import annotations

@@ -1,7 +1,5 @@
 """The bindings between Celery's exchanges and queues."""
 
-from __future__ import annotations
-
 from tq import limits
 from tq.contrib.celery_transport.bindings import Bindings
 from tq.testing import memory_broker

@@ -1,7 +1,5 @@
 """The crontab examples from Celery's guide fire at the same times when converted to tq schedules."""
 
-from __future__ import annotations
-
 import datetime
 from typing import Any
 

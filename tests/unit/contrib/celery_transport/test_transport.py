@@ -1,7 +1,5 @@
 """Conversion of Celery's URLs and messages."""
 
-from __future__ import annotations
-
 import datetime
 import logging
 import uuid

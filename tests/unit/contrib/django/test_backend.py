@@ -1,7 +1,5 @@
 """Django's task framework on an in-memory broker."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Django tasks as ordinary tasks of ``tq.contrib.django.app``."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import json

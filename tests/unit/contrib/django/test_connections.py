@@ -1,7 +1,5 @@
 """The ``Connections`` middleware keeps one task's threads, connections and transactions from another."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Settings and declarations that would have no effect fail the system check, and stop a worker."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from importlib import import_module

@@ -1,7 +1,5 @@
 """The outbox of a Django project, on SQLite and an in-memory broker."""
 
-from __future__ import annotations
-
 import io
 import itertools
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A step with a ``timeout`` has its own connection, which gets the schema that django-tenants selected."""
 
-from __future__ import annotations
-
 import pytest
 from django.db import connection, connections
 

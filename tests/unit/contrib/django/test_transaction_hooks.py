@@ -1,7 +1,5 @@
 """``on_commit`` and the connection middleware, with Django on SQLite."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """An outbox on SQLite, with an app and an in-memory broker."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path

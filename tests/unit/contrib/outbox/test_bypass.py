@@ -1,7 +1,5 @@
 """Writes that an outbox cannot store."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import closing

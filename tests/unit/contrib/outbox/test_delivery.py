@@ -1,7 +1,5 @@
 """Each row is delivered once and in order when a batch must be split, or its outcome cannot be stored."""
 
-from __future__ import annotations
-
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
 

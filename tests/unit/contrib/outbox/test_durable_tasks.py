@@ -1,7 +1,5 @@
 """The rows of a durable task are delivered even if that task has failed since it committed them."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """The outbox on SQLite, with an in-memory broker."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A row stays marked as possibly sent if the brokers reject only a resent copy of it."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import suppress
 

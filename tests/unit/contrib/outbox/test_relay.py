@@ -1,7 +1,5 @@
 """How the relay and its command handle failures and invalid input, on SQLite and an in-memory broker."""
 
-from __future__ import annotations
-
 import logging
 import sqlite3
 import traceback

@@ -1,7 +1,5 @@
 """The relay accepts the database URL that the application uses."""
 
-from __future__ import annotations
-
 import sqlite3
 import traceback
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A worker's relay leaves rows to relays with other keys, measures the outbox, and polls faster while it is busy."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 import pytest

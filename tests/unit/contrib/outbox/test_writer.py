@@ -1,7 +1,5 @@
 """Submissions inside a transaction commit with it or disappear with it."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A durable agent reuses stored model responses and tool results when its task is replayed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """Pydantic AI's conformance suite for durable execution engines, run against the in-memory broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

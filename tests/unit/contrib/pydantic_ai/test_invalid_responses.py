@@ -1,7 +1,5 @@
 """A retry requests a new response if an invalid one made the agent fail, and repeats no other work."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Named limits on the model requests of an agent."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

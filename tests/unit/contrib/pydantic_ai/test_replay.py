@@ -1,7 +1,5 @@
 """An agent repeats no stored call on replay, also after a deploy, under both task decorators."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable

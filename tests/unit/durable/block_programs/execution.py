@@ -1,7 +1,5 @@
 """Runs a program as ordinary Python, and as a durable task."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from contextlib import asynccontextmanager, contextmanager

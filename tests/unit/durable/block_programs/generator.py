@@ -1,7 +1,5 @@
 """Generates a program's source, and the failures that it meets."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

@@ -7,8 +7,6 @@ mutated code may be deployed between its runs. Raft, the network and the worker'
 a run or to divide it among processes.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import signal

@@ -1,7 +1,5 @@
 """A broker for one random program: the real state machine and client methods, without Raft or a network."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from functools import partial

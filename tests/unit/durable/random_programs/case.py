@@ -1,7 +1,5 @@
 """The program of one seed, and the crashes and deployments with which it is checked."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from random import Random

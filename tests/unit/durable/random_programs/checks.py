@@ -15,8 +15,6 @@ A plain ``@app.task`` never pauses, and promises nothing for changed code except
 detected in ``runtimes.py``, ``broker.py`` and ``execution.py``.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 

@@ -1,13 +1,11 @@
 """One task that runs a random program to its end, with the worker and the other clients that it needs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from functools import partial
 from itertools import count
 from random import Random
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from tests.unit.durable.random_programs.broker import SESSION, Broker, DirectClient
 from tests.unit.durable.random_programs.checks import Checker
@@ -26,9 +24,7 @@ from tq.statemachine import commands as c
 from tq.statemachine.views import queries
 from tq.verdicts import Stopped
 from tq.worker.context import Context
-
-if TYPE_CHECKING:
-    from tests.unit.durable.random_programs.case import Case
+lazy from tests.unit.durable.random_programs.case import Case
 
 TASK_ID = id_of(1)
 RUNS_MAX = 200

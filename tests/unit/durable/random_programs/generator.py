@@ -1,7 +1,5 @@
 """Generates random programs as trees of ``Node``, and mutates them as a careless deployment would."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from random import Random
 from typing import Any, NamedTuple

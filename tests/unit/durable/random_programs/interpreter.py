@@ -1,13 +1,11 @@
 """The app under test, whose task functions interpret a random program."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
@@ -17,9 +15,7 @@ from tests.unit.durable.virtual_time import run_without_loop
 from tq import App, Retry, Signal, current, first, sleep, step
 from tq.errors import TaskFailed, WaitTimeout
 from tq.verdicts import parts_of
-
-if TYPE_CHECKING:
-    from tests.unit.durable.random_programs.execution import Execution
+lazy from tests.unit.durable.random_programs.execution import Execution
 
 EXECUTION: ContextVar[Execution] = ContextVar("execution")
 CHILD_QUEUE = "children"

@@ -1,7 +1,5 @@
 """Runs a task's handler on trio, on asyncio or in threads, behind one interface and in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -1,7 +1,5 @@
 """The wording of messages about lost, corrupt or outdated node data."""
 
-from __future__ import annotations
-
 from syrupy.assertion import SnapshotAssertion
 
 from tq.model import legacy_text

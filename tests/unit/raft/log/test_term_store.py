@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from tq.raft.log.term_store import FILE_NAMES, TermStore, TermVote

@@ -1,7 +1,5 @@
 """Recovery discards everything that a power loss can leave, and nothing that a flipped bit has changed."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

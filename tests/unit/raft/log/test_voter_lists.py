@@ -1,7 +1,5 @@
 """Tests for membership changes: effective on append, durable, reverted by truncation, one at a time."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster.group import SimGroup

@@ -1,7 +1,5 @@
 """A group of nodes that is forming a cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.errors import ConfigError

@@ -1,7 +1,5 @@
 """Setup for nodes that are waiting to be added."""
 
-from __future__ import annotations
-
 from tests.unit.raft.membership.forming_group import Group
 from tq.raft.log.voter_lists import MemberRecord, MembershipList
 

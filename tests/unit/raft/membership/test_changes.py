@@ -1,7 +1,5 @@
 """Tests for replacing a member's data directory. See also tests/simulation/cluster/test_lost_disks.py."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.raft.rig import open_test_journal

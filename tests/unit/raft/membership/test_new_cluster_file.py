@@ -1,7 +1,5 @@
 """The file ``new-cluster`` permits one founding, and does not obstruct a restore."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

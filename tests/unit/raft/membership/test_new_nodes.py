@@ -1,7 +1,5 @@
 """Tests that a node that is waiting to be added never bootstraps its own cluster."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for how a leader treats non-voting members, with scripted peers."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.raft.scripted_peers import ScriptedPeers, ack, reject

@@ -1,7 +1,5 @@
 """An empty node founds no second cluster, and a node whose peers belong to another cluster has a conflict."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for computing the next membership list from the target states and the members' progress."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

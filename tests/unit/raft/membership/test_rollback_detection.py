@@ -1,7 +1,5 @@
 """Tests for detecting an outdated copy of a data directory."""
 
-from __future__ import annotations
-
 import copy
 
 import attrs

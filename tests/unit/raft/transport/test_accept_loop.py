@@ -1,7 +1,5 @@
 """Tests that a failed connection does not stop the listener."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

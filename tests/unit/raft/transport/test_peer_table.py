@@ -1,7 +1,5 @@
 """Tests for the peer table, with bytes moved manually instead of through sockets."""
 
-from __future__ import annotations
-
 import attrs
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for reconnect timing: immediate after a healthy or inbound connection, otherwise with backoff."""
 
-from __future__ import annotations
-
 from tq import limits
 from tq.raft.transport.reconnect import STABLE_CONNECTION_MS, STALLED_ATTEMPT_MS, ReconnectBackoff
 from tq.sim.clock import VirtualClock

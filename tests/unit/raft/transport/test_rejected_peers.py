@@ -1,7 +1,5 @@
 """Rejections are reported while the rejected broker keeps connecting, and no longer."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import attrs

@@ -1,7 +1,5 @@
 """Tests for peer streams on real loopback sockets."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable

@@ -1,7 +1,5 @@
 """Tests for the TCP transport on real loopback sockets."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

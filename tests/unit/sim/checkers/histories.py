@@ -1,7 +1,5 @@
 """Builders for the histories that the checkers validate."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

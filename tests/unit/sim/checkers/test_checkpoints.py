@@ -1,7 +1,5 @@
 """The ``kept`` rule: which checkpoints a grant may carry."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

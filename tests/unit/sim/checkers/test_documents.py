@@ -1,7 +1,5 @@
 """The torture test's checks on documents accept a correct ledger, and report each kind of violation."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import attrs

@@ -1,7 +1,5 @@
 """Each rule accepts a valid history, and reports a history that differs from it in one line."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The ``taken`` rule: a task receives exactly the results of its inputs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The account checker accepts what signals, pauses and continue-as-new guarantee, and reports anything else."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.limits import FENCE_ORDINALS

@@ -1,7 +1,5 @@
 """The key limit checker accepts logs that respect the limits, and reports logs that exceed them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

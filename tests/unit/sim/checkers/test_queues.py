@@ -1,7 +1,5 @@
 """The queue checkers, which use log events and client histories, report violations of queue settings."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Each Raft checker accepts correct behaviour and reports a violation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

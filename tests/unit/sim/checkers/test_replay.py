@@ -1,7 +1,5 @@
 """The replay checker accepts reads and digests that match the log, and reports those that do not."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.rig import BrokerRig, complete, task, task_id

@@ -1,7 +1,5 @@
 """The schedule checker reports runs that are duplicated, missed or early."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.model.enums import CRON_HEADER, CRON_TIME_HEADER, EventKind

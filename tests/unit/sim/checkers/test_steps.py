@@ -2,8 +2,6 @@
 compensated.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.sim.checkers.histories import Line, change, claim, f, report, rules, submit

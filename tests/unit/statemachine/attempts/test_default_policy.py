@@ -1,7 +1,5 @@
 """The default number of attempts belongs to the log format in which a task was created."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.statemachine.driver import SESSION, Driver, id_of

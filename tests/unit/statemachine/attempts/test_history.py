@@ -1,7 +1,5 @@
 """A task's attempt history is limited in rows and bytes, and older attempts are only counted."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The ready index always has the first task of each queue and type, and reads the store only when it must."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

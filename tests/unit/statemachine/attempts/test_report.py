@@ -1,7 +1,5 @@
 """REPORT: fencing tokens decide which outcomes apply, and the bulk and general paths produce the same state."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

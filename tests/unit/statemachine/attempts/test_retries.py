@@ -1,7 +1,5 @@
 """Retry backoff is exact and capped, and its jitter depends only on the random bits in the command."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Sessions, leases, cancellations and timers, which decide which worker holds a task and for how long."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tasks that reach ``crashes_max`` together take turns, and only the one that crashes in its turn dies."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.explanations import explain

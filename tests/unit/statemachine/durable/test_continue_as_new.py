@@ -1,7 +1,5 @@
 """Tests of the CONTINUE outcome."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

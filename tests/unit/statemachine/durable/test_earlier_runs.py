@@ -1,7 +1,5 @@
 """Tests of the references that a task keeps after it has continued as new."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

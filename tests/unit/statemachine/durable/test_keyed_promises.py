@@ -1,7 +1,5 @@
 """Tests of the reuse of a promise's key, and of such a promise's position in task listings."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for pausing a task that has diverged from its step history, and for resolving it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of promises: tasks that a caller completes instead of a worker."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of which IDs the state machine reads from a step record."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.model.step_record import encode_tasks

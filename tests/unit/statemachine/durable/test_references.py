@@ -1,7 +1,5 @@
 """A step history retains the tasks and promises that it refers to, and closes the promises that it owns."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

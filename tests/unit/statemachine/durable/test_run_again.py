@@ -1,7 +1,5 @@
 """Tests of rerunning a finished task: which steps the new task inherits, who compensates them, and when it starts."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """Tests of the SIGNAL command and the mailbox."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for copying a step log in slices when a task is run again."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.statemachine.driver import Driver, id_of

@@ -1,7 +1,5 @@
 """Tests of the step log: its limits, how it is delivered, and which workers receive tasks that have one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of tasks that are suspended while they wait."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of compensation: when an incomplete task is compensated, in which order, and which operations that blocks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A driver for the tests of named limits."""
 
-from __future__ import annotations
-
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq.model.enums import Feature, Outcome
 from tq.model.named_limits import AcquireOutcome, LimitUse, Settlement, uses_to_wire

@@ -1,7 +1,5 @@
 """Tasks whose named limits have the same encoding stay independent."""
 
-from __future__ import annotations
-
 from tq.model.named_limits import LimitUse
 from tq.statemachine.tasks.task import NamedLimits
 

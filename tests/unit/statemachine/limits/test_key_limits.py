@@ -1,7 +1,5 @@
 """Per-key limits: the cost of many blocked tasks, their explanations, and the cleanup of unused keys."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.support.explanations import explain

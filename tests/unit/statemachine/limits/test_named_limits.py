@@ -1,7 +1,5 @@
 """Named limits in the state machine: charging, scheduling, pauses, steps and declarations."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.statemachine.driver import SESSION, CountingTxn, id_of

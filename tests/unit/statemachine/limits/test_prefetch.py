@@ -1,7 +1,5 @@
 """Tests of prefetching tasks that have named limits: how many, what they cost, and when they are recalled."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.statemachine.driver import SESSION, id_of

@@ -1,7 +1,5 @@
 """Queue limits: when the leader wakes waiting claims, and how a blocked task is explained."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

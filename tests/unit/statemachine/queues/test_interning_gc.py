@@ -1,7 +1,5 @@
 """Garbage collection of unused queue and type names. The simulation script names_forget.txt covers the rules."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Queue settings: validation, storage, and the index that the hot paths read."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

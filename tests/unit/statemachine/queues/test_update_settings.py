@@ -3,8 +3,6 @@
 The scripts tests/simulation/statemachine/scripts/queue_*.txt cover the rules.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import cbor2

@@ -1,7 +1,5 @@
 """Schedules that an app declares through its workers' sessions."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.statemachine.driver import Driver, id_of

@@ -1,7 +1,5 @@
 """Bulk operations started by JOB_BEGIN: cancellation, timestamps, stopping, retention and dry runs."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.statemachine.driver import Driver, id_of

@@ -1,7 +1,5 @@
 """Debouncing, where a new task replaces the one with the same key that has not started."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.unit.statemachine.driver import Driver, id_of

@@ -1,7 +1,5 @@
 """Tests for the limit on the size of finished tasks."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.statemachine import indexes

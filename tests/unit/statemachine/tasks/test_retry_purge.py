@@ -1,7 +1,5 @@
 """Operations on finished tasks: retries, purges, bulk operations, retention and tombstones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

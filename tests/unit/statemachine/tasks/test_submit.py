@@ -1,7 +1,5 @@
 """SUBMIT: the bulk and general paths produce the same state, and a rejected submission writes nothing."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the stored forms of tombstones, and for the transition from rows to blocks."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Links from a child task or promise to the durable tasks that await it, and how the CLI follows them."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Explanations of suspended tasks and promises."""
 
-from __future__ import annotations
-
 from tests.support.explanations import explain
 from tests.unit.statemachine.driver import Driver, id_of
 from tq import limits

@@ -1,7 +1,5 @@
 """Decoding filters from requests and commands. test_listing.py and test_bulk_jobs.py cover matching."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Task listing: the pages for every filter and order are compared with a scan of all tasks."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterator

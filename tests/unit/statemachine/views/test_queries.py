@@ -1,7 +1,5 @@
 """Read-only queries: task views, list pages, explanations and counts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

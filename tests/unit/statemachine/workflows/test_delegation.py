@@ -1,7 +1,5 @@
 """Delegation, where a handler returns another task or group that then produces its result."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Dependency graphs that are too large for the simulation scripts: work in slices, and explanations between slices."""
 
-from __future__ import annotations
-
 import random
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Group members whose failure a group tolerates, and the member that is reported as the cause of a failure."""
 
-from __future__ import annotations
-
 from tests.support.explanations import explain
 from tests.unit.statemachine.driver import Driver, id_of
 from tq.model.task_spec import Spec, encode

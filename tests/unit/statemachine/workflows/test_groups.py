@@ -4,8 +4,6 @@ The scripts tests/simulation/statemachine/scripts/groups*.txt cover the rules, w
 model.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Group results as task inputs: paging and retention."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

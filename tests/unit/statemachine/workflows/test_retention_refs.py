@@ -1,7 +1,5 @@
 """A workflow is retained as a whole, so that you can retry it days later or inspect the early tasks of a long run."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

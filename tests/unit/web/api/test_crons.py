@@ -1,7 +1,5 @@
 """Pagination of the schedules page."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Decompression of request bodies."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import time

@@ -1,7 +1,5 @@
 """Readers of an event feed receive each event once, or a ``gap`` event in place of lost events."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Parsing of request headers, and sanitizing of response headers."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.web.api.http import build_content_headers, unquote_header

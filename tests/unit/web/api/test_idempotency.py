@@ -1,7 +1,5 @@
 """The IDs of the tasks that the web UI's forms submit."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq import AsyncClient

@@ -1,7 +1,5 @@
 """The OpenAPI document is valid, which client generators check before they write anything."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

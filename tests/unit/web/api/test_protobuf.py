@@ -3,8 +3,6 @@
 Where a test names a field that is missing, run ``python -m tests.tools.docs.protoset``.
 """
 
-from __future__ import annotations
-
 import pytest
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message_factory import GetMessageClass

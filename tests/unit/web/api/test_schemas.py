@@ -1,7 +1,5 @@
 """Validation of API arguments from JSON and from URLs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

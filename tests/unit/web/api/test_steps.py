@@ -1,7 +1,5 @@
 """The rows of a durable task's step table."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.client.models import TaskInfo

@@ -1,7 +1,5 @@
 """The fields of a task submission."""
 
-from __future__ import annotations
-
 import attrs
 
 from tq.client.specs import TaskSpec, Unique

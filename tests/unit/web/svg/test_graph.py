@@ -1,7 +1,5 @@
 """The layout of a group's dependency graph."""
 
-from __future__ import annotations
-
 from itertools import combinations
 from random import Random
 

@@ -1,7 +1,5 @@
 """The timeline of a group's members."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq.client.models import TaskInfo

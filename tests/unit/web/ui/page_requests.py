@@ -1,7 +1,5 @@
 """Opening of any page without a server."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from urllib.parse import unquote, urlencode, urlsplit
 

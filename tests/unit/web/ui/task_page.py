@@ -1,7 +1,5 @@
 """Rendering of a task's page without a server."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq.client.models import TaskInfo

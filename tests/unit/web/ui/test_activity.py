@@ -1,7 +1,5 @@
 """The activity section's time ranges, charts and event markers."""
 
-from __future__ import annotations
-
 import attrs
 import pytest
 

@@ -1,7 +1,5 @@
 """The cluster page's nodes, problems and buttons."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The forms on a durable task's page."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.web.ui.task_page import page

@@ -4,8 +4,6 @@ The state machine's command generator and awkward user data fill a memory broker
 follows the links that it finds. ``TQ_LONG=1`` runs many more seeds.
 """
 
-from __future__ import annotations
-
 import html
 import os
 import random

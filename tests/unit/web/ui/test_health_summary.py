@@ -1,7 +1,5 @@
 """The overview's health summary and metrics."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The sign-in page's advice on where to find a key."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.system import RealClock

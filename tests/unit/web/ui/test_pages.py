@@ -1,7 +1,5 @@
 """The commands that the web UI suggests."""
 
-from __future__ import annotations
-
 from typer.main import get_command
 
 from tq.cli.main import new_app

@@ -1,7 +1,5 @@
 """The form that completes a promise converts its input to JSON of the declared type."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import Any

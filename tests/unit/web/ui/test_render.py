@@ -1,7 +1,5 @@
 """The formatting filters of the templates."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

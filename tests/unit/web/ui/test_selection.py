@@ -1,7 +1,5 @@
 """The validation of selected task IDs, and the description of an action's outcome."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 import pytest

@@ -1,7 +1,5 @@
 """The actions that the web UI suggests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A task's page has a bounded size, whatever the shape of the user data."""
 
-from __future__ import annotations
-
 import json
 
 import attrs

@@ -1,7 +1,5 @@
 """``RunningAttempt`` and ``StopReason``."""
 
-from __future__ import annotations
-
 from tests.unit.worker.jobs import create_attempt
 from tests.unit.worker.rig import create_handlers
 from tq.worker.attempts.attempt import StopReason

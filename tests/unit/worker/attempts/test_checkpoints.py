@@ -1,7 +1,5 @@
 """Waiting for a checkpoint on a thread, trio or asyncio, and interrupting that wait."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from typing import Any

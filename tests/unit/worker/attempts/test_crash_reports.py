@@ -1,7 +1,5 @@
 """A worker reports the crash of a child process reliably, but never ahead of that attempt's own writes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.worker.rig import CoreRig, create_grant

@@ -1,7 +1,5 @@
 """A worker warns once per task type when a handler overlaps or repeats despite its options."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

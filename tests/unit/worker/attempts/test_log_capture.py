@@ -1,7 +1,5 @@
 """An attempt's log capture: the rate limit, and the last lines that are stored with its error."""
 
-from __future__ import annotations
-
 import tracemalloc
 from typing import Any
 

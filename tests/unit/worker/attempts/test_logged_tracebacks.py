@@ -1,7 +1,5 @@
 """A traceback is logged again only if the task's error has changed."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.model.views import AttemptError

@@ -1,7 +1,5 @@
 """A compensation waits for its step for as long as a live worker is running that step."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The conversion of handlers' results and exceptions into outcomes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Progress reports and checkpoints, sent through the worker core."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A fake event loop for tests of executors."""
 
-from __future__ import annotations
-
 import queue
 from collections.abc import Callable
 

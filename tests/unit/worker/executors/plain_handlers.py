@@ -1,7 +1,5 @@
 """Handlers made from plain functions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

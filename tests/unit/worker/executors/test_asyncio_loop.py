@@ -1,7 +1,5 @@
 """The asyncio executor, with a real asyncio loop and a fake worker loop that the test runs."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -1,7 +1,5 @@
 """A real child process, tested through its pipe."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

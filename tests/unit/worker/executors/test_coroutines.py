@@ -1,7 +1,5 @@
 """The trio executor, with a virtual clock."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Raising ``Stopped`` in another thread."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import sys

@@ -3,8 +3,6 @@
 ``TQ_POSITIONS=100000`` tries every instruction. By default, a seeded sample is used.
 """
 
-from __future__ import annotations
-
 import io
 import logging
 import random

@@ -1,7 +1,5 @@
 """Calling a handler: every result becomes an outcome, and each attempt has its own context variables."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Frames between a worker and its child processes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.model import cbor

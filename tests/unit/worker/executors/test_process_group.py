@@ -1,7 +1,5 @@
 """The process group of a child process, when the worker runs in a terminal."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The process executor, with real child processes."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

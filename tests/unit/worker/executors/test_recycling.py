@@ -1,7 +1,5 @@
 """The task and memory limits after which a process is recycled."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq import limits

@@ -1,7 +1,5 @@
 """The thread executor, with a fake event loop. ``Loop.until`` runs the calls that the threads schedule."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Detecting waits that an interrupt has orphaned, with real threads and a manual clock."""
 
-from __future__ import annotations
-
 import logging
 import queue
 import sys

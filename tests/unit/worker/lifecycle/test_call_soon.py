@@ -1,7 +1,5 @@
 """Scheduling functions on the worker's event loop from other threads."""
 
-from __future__ import annotations
-
 import threading
 
 import trio

@@ -1,7 +1,5 @@
 """The error for a user's module that cannot be imported."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The command line and environment of the interpreters that a worker starts."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

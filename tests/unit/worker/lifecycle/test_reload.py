@@ -1,7 +1,5 @@
 """``--reload``: which files are watched, and waiting for a change when the code cannot be loaded."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

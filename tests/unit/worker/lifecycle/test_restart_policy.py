@@ -1,7 +1,5 @@
 """The decisions of the restart policy."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.worker.jobs import create_attempt

@@ -1,7 +1,5 @@
 """Shutdown signals and the exit timer."""
 
-from __future__ import annotations
-
 import os
 import queue
 import signal

@@ -1,7 +1,5 @@
 """The detection of slots that are occupied by stuck handlers."""
 
-from __future__ import annotations
-
 from tests.unit.worker.jobs import create_attempt
 from tq.sim.clock import VirtualClock
 from tq.worker.attempts.attempt import RunningAttempt

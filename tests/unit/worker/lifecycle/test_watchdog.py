@@ -1,7 +1,5 @@
 """The detection of blocked event loops and of the handlers that block them."""
 
-from __future__ import annotations
-
 import asyncio
 import bdb
 import queue

@@ -3,8 +3,6 @@
 Logging is global to a process, so each case runs in a fork of one interpreter that has already imported tq.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

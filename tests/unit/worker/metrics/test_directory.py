@@ -1,7 +1,5 @@
 """The environment variable that selects the directory of the application's metrics."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """The errors of ``tq worker --metrics``, and its absence."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Combining the metric files of running and exited processes."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

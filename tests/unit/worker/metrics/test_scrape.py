@@ -1,7 +1,5 @@
 """Assembling a scrape from collectors that may be faulty."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Info, generate_latest

@@ -1,7 +1,5 @@
 """The metrics server's connections, and the directory that it maintains."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """The worker's own metrics, recorded by a worker core on a virtual clock."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

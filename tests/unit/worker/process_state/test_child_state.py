@@ -1,7 +1,5 @@
 """The state that a child process restores between tasks. Each check runs in its own process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The guard against calls that would terminate the worker."""
 
-from __future__ import annotations
-
 import os
 from contextvars import copy_context
 from typing import Any

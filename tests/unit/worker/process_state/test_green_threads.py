@@ -1,7 +1,5 @@
 """A worker rejects the monkey patches that would break it, and tolerates the others."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 The test process's own counts are not reliable, because earlier tests' threads and files can end at any moment.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The state that the handlers of the worker's main process share."""
 
-from __future__ import annotations
-
 import io
 import sys
 

@@ -1,7 +1,5 @@
 """The restoration of limits that a handler has lowered."""
 
-from __future__ import annotations
-
 import resource
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The statistics in a worker's heartbeats."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

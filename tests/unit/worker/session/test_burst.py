@@ -1,7 +1,5 @@
 """When a burst worker exits, on simulated brokers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

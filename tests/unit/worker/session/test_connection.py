@@ -1,7 +1,5 @@
 """The worker's main connection, against a fake broker on the loopback interface."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

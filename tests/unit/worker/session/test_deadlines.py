@@ -1,7 +1,5 @@
 """A worker resends a request whose response is lost, although the broker answers its pings."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.worker.rig import CoreRig, create_grant, only_message

@@ -1,7 +1,5 @@
 """Warnings about misspelled names in ``--queues``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The validation of a worker's settings before it connects."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import attrs

@@ -1,7 +1,5 @@
 """The retransmit queue: batching, ordering and rejected items."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """The declaration of an app's schedules, once per session and with retries."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ Timers implement delays, backoff, expiry, timeouts, deadlines, cancellation grac
 of timer, one command is in flight at a time. If a command processes a full slice, the next one follows immediately.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ The remaining work is recorded in the store. The ``next_*`` functions return the
 leader can continue what another one started.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq import limits

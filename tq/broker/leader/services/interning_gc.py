@@ -4,8 +4,6 @@ A sweep starts when half of the capacity that the previous sweep left is used up
 scans every task. While commands are waiting for capacity (``leader/name_admission.py``), sweeps start sooner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -9,8 +9,6 @@ misfire policy catches up on the last missed run, on none, or on all. The others
 schedule is, at most ``CRON_MISSED_MAX`` runs are submitted in a row.
 """
 
-from __future__ import annotations
-
 import bisect
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The base class of tq's management commands."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

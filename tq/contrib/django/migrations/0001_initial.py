@@ -1,7 +1,5 @@
 """Create the outbox tables."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 from django.db import migrations, models

@@ -3,8 +3,6 @@
 The trigger serializes commits and prevents two-phase commit. The outbox works with and without this migration.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 from django.db import migrations

@@ -1,7 +1,5 @@
 """The files of one project for each recipe. They are the guide's examples, with the code that the guide leaves out."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Runs a project under a real host, and uses it as a browser or a notebook's front end would."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """What each host does with the guide's recipes. ``test_hosts.py`` checks every row against every event."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, auto
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Applies each event to each host in ``table.py``, and to the guide's scripts."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """A Pydantic AI agent that waits for an approval after its other calls. Releases from 0.3.0 on can run it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the leader's timer service."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the service that runs bulk operations in slices."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

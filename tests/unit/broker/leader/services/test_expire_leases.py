@@ -1,7 +1,5 @@
 """Tests for the expiry of leases and sessions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the service that reclaims unused queue and type names."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for when a cluster raises its log format without being asked."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import attrs

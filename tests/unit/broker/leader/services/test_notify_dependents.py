@@ -1,7 +1,5 @@
 """Tests that a task's many dependents are notified in slices, even across a leader change."""
 
-from __future__ import annotations
-
 from tests.unit.broker.rig import BrokerRig, complete, task, task_id
 from tq.model import task_spec
 from tq.protocol import messages as m

@@ -1,7 +1,5 @@
 """Tests for the properties that all leader services share."""
 
-from __future__ import annotations
-
 from tests.unit.broker.rig import BrokerRig, task, task_id
 from tq.broker.core import periodic
 from tq.broker.leader.services.advance_timers import TimerService

@@ -2,8 +2,6 @@
 policy.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import attrs

@@ -1,7 +1,5 @@
 """``manage.py tq_outbox``, which relays tasks from the project's outbox to the brokers."""
 
-from __future__ import annotations
-
 from argparse import SUPPRESS, ArgumentParser
 from typing import Any
 
@@ -13,6 +11,7 @@ from tq.contrib.django.outbox_relay import DjangoDatabase, get_relay_target
 from tq.contrib.outbox import Relay, admin
 from tq.errors import TqError
 from tq.protocol.addresses import is_embedded
+lazy from tq.net.embedded.shared_broker import wait_for_start
 
 
 class Command(MaskingCommand):
@@ -75,6 +74,4 @@ class Command(MaskingCommand):
 def _wait_for_embedded_broker(client: object) -> None:
     """Let a stopped queue's broker start, which can take longer than the relay's timeout."""
     if isinstance(client, Client) and is_embedded(address := client.known_addresses[0][0]):
-        from tq.net.embedded.shared_broker import wait_for_start
-
         wait_for_start(address)
