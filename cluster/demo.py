@@ -18,13 +18,13 @@ from pathlib import Path
 
 from cluster.demo_tasks import app, count, report, total
 from tq import Client, TaskFailed, group
-from tq.bench.environment import ACCESS_VARIABLES
-from tq.bench.processes import (
+from tq.devserver.environment import ACCESS_VARIABLES
+from tq.devserver.ports import find_free_ports
+from tq.devserver.processes import (
     Broker,
     Process,
     ProcessFailed,
     Sandbox,
-    find_free_ports,
     interrupt_on_sigterm,
     pause_while_alive,
     start_all,

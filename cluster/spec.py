@@ -13,8 +13,8 @@ from typing import Any
 
 import attrs
 
-from tq.bench.processes import render_toml
 from tq.config import load
+from tq.devserver.processes import render_toml
 from tq.errors import ConfigError
 
 DEFAULT_FILE = Path(__file__).with_name("three.toml")

@@ -14,9 +14,9 @@ from cluster import spec
 from cluster.spec import ClusterSpec
 from cluster.tcp_proxy import TcpProxy
 from tq import Client
-from tq.bench.environment import without_identity
 from tq.devserver import control_socket
 from tq.devserver.brokers import LEADER, WEB_VARIABLE, DevBrokers, NodeAddresses
+from tq.devserver.environment import without_identity
 from tq.errors import ConfigError, TqError
 
 POLL_S = 0.1

@@ -20,9 +20,9 @@ from tests.support.unchecked_histories import (  # noqa: F401 - fixtures
     lenient_histories,
     unchecked_histories,
 )
-from tq.bench import processes
-from tq.bench.environment import ACCESS_VARIABLES, without_deployment
 from tq.client import notices
+from tq.devserver import ports, processes
+from tq.devserver.environment import ACCESS_VARIABLES, without_deployment
 
 FIRST_MODULES = (
     "tests/integration/upgrade/test_upgrade_guide.py",
@@ -66,7 +66,7 @@ def pytest_configure(config: pytest.Config) -> None:
         # A port that is free now may be meant for a broker that another worker is about to start.
         count = int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
         number = int(os.environ["PYTEST_XDIST_WORKER"].removeprefix("gw"))
-        processes.PORTS = processes.PORTS[number % count :: count]
+        ports.PORTS = ports.PORTS[number % count :: count]
     else:
         config.pluginmanager.register(CompletenessCheck())
 

@@ -3,11 +3,12 @@
 Any other exception fails the attempt. The task is then retried after its backoff, if it has attempts left.
 """
 
+import datetime
 import math
 from typing import Any, Final, Protocol, runtime_checkable
+lazy from email.utils import parsedate_to_datetime
 
-from tq.util.retry_after import parse_retry_after
-from tq.util.seconds import Seconds, as_seconds
+from tq.util.units import Seconds, as_seconds
 
 _UNSPECIFIED_DELAY_S: Final = 1
 
@@ -191,3 +192,13 @@ def _to_seconds(name: str, seconds: Seconds | str | None) -> float:
     except OverflowError:  # The integer is too large for a float.
         shown = "<a very large integer>"
     raise ValueError(f"{name}({shown}): seconds must be a finite number, or the value of a Retry-After header")
+
+
+def parse_retry_after(text: str) -> float:
+    """Return the seconds that a number or an HTTP date asks to wait, which may be negative. Raises ValueError."""
+    try:
+        return max(map(float, text.split(",")))  # HTTP clients join repeated headers, as when a proxy adds its own.
+    except ValueError:
+        moment = parsedate_to_datetime(text)
+    # The date comes from another system, so it is compared with the real time, even in a test with virtual time.
+    return (moment.replace(tzinfo=moment.tzinfo or datetime.UTC) - datetime.datetime.now(datetime.UTC)).total_seconds()

@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 import pytest
 
 from tests.repo.files import ROOT
-from tq.bench.processes import TQ_COMMAND, Sandbox
+from tq.devserver.processes import TQ_COMMAND, Sandbox
 
 PAGE = "docs/reference/workers.md"
 PROBE = "tests.repo.probes.footprint"

@@ -10,8 +10,8 @@ import pytest
 from tq import Client
 from tq.broker.cluster.relay import _LONG_POLL_REQUESTS
 from tq.broker.handlers.read_misses import LOOKUPS
-from tq.client.calls import READ_POLLS
 from tq.client.operations.outbox import IMMEDIATE_WRITES
+from tq.client.requests import READ_POLLS
 from tq.client.sync_client import SUBMIT_METHODS
 from tq.client.unknown_outcome import LEADER_READS, _list_task_ids
 from tq.protocol import messages as m

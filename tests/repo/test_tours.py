@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from tests.repo.files import ROOT
-from tq.bench.processes import TQ_COMMAND, Sandbox
+from tq.devserver.processes import TQ_COMMAND, Sandbox
 
 PROBE = "tests.repo.probes.calls"
 TOURS = ["A plain task", "A durable step"]

@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from tq import Client
-from tq.bench.processes import Broker, ProcessFailed
+from tq.devserver.processes import Broker, ProcessFailed
 from tq.diagnosis.nodes import find_corrupt_nodes
 from tq.store.lmdb_pages import Pages, find_headers
 from tq.system import RealDisk

@@ -22,8 +22,8 @@ from typing import Any
 
 from tests.support import corruption, fork_server
 from tq import Client, TaskSpec, TqError
-from tq.bench import processes
-from tq.bench.processes import TQ_COMMAND, Broker, ProcessFailed, Sandbox, pause_while_alive, start_all
+from tq.devserver import processes
+from tq.devserver.processes import TQ_COMMAND, Broker, ProcessFailed, Sandbox, pause_while_alive, start_all
 
 SETTINGS = {
     "cluster": {"profile": "fast"},

@@ -21,9 +21,9 @@ from typing import NamedTuple
 from tests.tools.peers.rounds import format_heading, format_row
 from tq import Client, TaskSpec
 from tq.bench import host_info, report
-from tq.bench.processes import Broker, ProcessFailed, interrupt_on_sigterm
 from tq.bench.tasks import NOOP, UNHANDLED
 from tq.bench.testbed import BenchCluster
+from tq.devserver.processes import Broker, ProcessFailed, interrupt_on_sigterm
 from tq.errors import TqError
 
 GB = 10**9

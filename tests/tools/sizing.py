@@ -21,9 +21,9 @@ from tests.tools.peers.rounds import format_heading, format_row
 from tq import TaskSpec
 from tq.bench import host_info, report
 from tq.bench.measurements import format_figure
-from tq.bench.processes import ProcessFailed, interrupt_on_sigterm
 from tq.bench.tasks import NOOP
 from tq.bench.testbed import BenchCluster
+from tq.devserver.processes import ProcessFailed, interrupt_on_sigterm
 from tq.diagnosis.sizing import Retention, Traffic, estimate_store_size
 from tq.util.quantities import format_bytes
 

@@ -35,7 +35,7 @@ from tq.errors import (
 )
 from tq.model import step_record
 from tq.util.event_loop import current_loop_library
-from tq.util.seconds import Seconds, as_optional_seconds
+from tq.util.units import Seconds, as_optional_seconds
 
 DURABLE_POLL_S: Final = 0.25  # How often a durable task checks whether it should be suspended.
 LATE_REPLY_S: Final = 1.0  # How long after the timeout the broker may still report finished tasks.

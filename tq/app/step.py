@@ -22,7 +22,7 @@ from tq.serialization.custom_codecs import ResultDecoder
 from tq.system import RealRandom
 from tq.util.event_loop import is_async_callable
 from tq.util.running_task import CURRENT_STEP
-from tq.util.seconds import Seconds
+from tq.util.units import Seconds
 from tq.worker.context import CURRENT, AttemptContext, current
 
 

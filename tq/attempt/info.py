@@ -3,7 +3,7 @@
 import uuid
 
 from tq.util.interrupt_safe import Event
-from tq.util.seconds import Seconds, as_seconds
+from tq.util.units import Seconds, as_seconds
 
 
 class AttemptInfo:

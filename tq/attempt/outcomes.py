@@ -30,7 +30,7 @@ from tq.protocol.outcomes import (
     is_valid_content_type,
     replace_surrogates,
 )
-from tq.util.credential_headers import mask_headers
+from tq.util.credentials import mask_headers
 from tq.verdicts import Fatal, RetryAfter, Snooze, Stopped, Verdict, deciding, keeps_backoff
 
 # Outcome kinds that exist only inside the worker.

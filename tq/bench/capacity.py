@@ -23,11 +23,11 @@ import attrs
 from tq import limits
 from tq.bench.app_tasks import record_start, save_starts
 from tq.bench.measurements import Measurement, format_figure, get_percentile
-from tq.bench.processes import ProcessFailed
 from tq.bench.steady_state import EXPIRY_GRACE_SECONDS, PACE_TOLERANCE, Retention, has_expired
 from tq.bench.submitters import CONNECTIONS, Connection, Requests
 from tq.bench.testbed import OVERTIME_SECONDS
 from tq.bench.tls_testbed import TlsBenchCluster
+from tq.devserver.processes import ProcessFailed
 from tq.model import task_spec
 from tq.net.options import ConnectionOptions
 from tq.protocol.peer import ConnectionLost

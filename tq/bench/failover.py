@@ -4,9 +4,9 @@ import time
 from collections.abc import Iterator
 
 from tq import Client
-from tq.bench.processes import Broker, ProcessFailed
 from tq.bench.tasks import NOOP
 from tq.bench.testbed import BenchCluster
+from tq.devserver.processes import Broker, ProcessFailed
 
 WORKERS = 2
 SLOTS = 500

@@ -10,10 +10,10 @@ from typing import Final
 
 from tq import Client, Debounce, GroupSpec, TaskSpec
 from tq.bench import host_info, watched_tasks
-from tq.bench.processes import ProcessFailed
 from tq.bench.tasks import NOOP
 from tq.bench.testbed import BenchCluster
 from tq.client.specs import TaskFields
+from tq.devserver.processes import ProcessFailed
 
 BATCH: Final = 100
 """The number of tasks per request."""

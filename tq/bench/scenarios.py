@@ -16,10 +16,10 @@ from tq import limits
 from tq.bench import capacity, failover, feature_costs, host_info, steady_state
 from tq.bench.app_tasks import call
 from tq.bench.measurements import Measurement, summarize_latencies
-from tq.bench.processes import Process
 from tq.bench.tasks import MILLISECOND, NOOP, NOOP_THREAD, UNHANDLED
 from tq.bench.testbed import BenchCluster, LoadResult
 from tq.bench.tls_testbed import TlsBenchCluster, can_make_certificates
+from tq.devserver.processes import Process
 
 WORKERS = 2
 SLOTS = 500

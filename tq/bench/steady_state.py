@@ -14,9 +14,9 @@ import attrs
 
 from tq import Client, TaskSpec
 from tq.bench import host_info
-from tq.bench.processes import ProcessFailed, Settings
 from tq.bench.tasks import NOOP
 from tq.bench.testbed import BenchCluster
+from tq.devserver.processes import ProcessFailed, Settings
 from tq.errors import NotFound
 
 BATCH: Final = 100

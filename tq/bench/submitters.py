@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from typing import Final, Protocol
 
 from tq import limits
-from tq.bench.processes import READY_SECONDS_MAX
 from tq.client.core import IN_FLIGHT_MAX
+from tq.devserver.processes import READY_SECONDS_MAX
 from tq.model import cbor, task_spec
 from tq.net.options import ConnectionOptions
 from tq.protocol import codec

@@ -14,7 +14,7 @@ import attrs
 
 from tq import Client, TaskSpec
 from tq.bench.load_generators import READY
-from tq.bench.processes import Broker, Process, ProcessFailed, Sandbox, Settings, start_all
+from tq.devserver.processes import Broker, Process, ProcessFailed, Sandbox, Settings, start_all
 
 HANDLERS = "tq.bench.tasks"
 DEFAULT_QUEUE = "default"

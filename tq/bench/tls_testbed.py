@@ -8,8 +8,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from tq import Client
-from tq.bench.processes import TQ_COMMAND, ProcessFailed, Settings
 from tq.bench.testbed import BenchCluster
+from tq.devserver.processes import TQ_COMMAND, ProcessFailed, Settings
 from tq.net.options import ConnectionOptions
 
 HOST = "127.0.0.1"

@@ -14,7 +14,7 @@ from tq.limits import ID_BYTES
 from tq.model.enums import join_names
 from tq.model.task_spec import parse
 from tq.serialization.codecs import Codec
-from tq.util.seconds import Seconds
+from tq.util.units import Seconds
 from tq.util.user_keys import KeyValue, as_key
 from tq.verdicts import parts_of
 

@@ -7,8 +7,7 @@ from typing import Final
 import typer
 
 from tq.cli.console import print_message
-from tq.util.time_format import format_age, format_duration, format_timestamp
-from tq.util.units import describe_ambiguity, parse_seconds
+from tq.util.units import describe_ambiguity, format_age, format_duration, format_timestamp, parse_seconds
 
 __all__ = [
     "add_time_zone",

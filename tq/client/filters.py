@@ -11,7 +11,7 @@ from tq.model.enums import EVENT_KINDS
 from tq.model.owners import OWNER_PREFIX, owner_of, owner_tag
 from tq.protocol.event_filter import EventFilter
 from tq.system import Clock
-from tq.util.seconds import Seconds
+from tq.util.units import Seconds
 from tq.util.user_keys import KeyValue
 
 

@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Final
 
 from tq import limits
-from tq.client.calls import Call, RequestFactory
+from tq.client.requests import Call, RequestFactory
 from tq.model.enums import PART_HISTORY, PART_RESULT
 from tq.protocol import messages as m
 

@@ -1,4 +1,4 @@
-"""The process supervisor behind ``tq dev``, which runs brokers and a worker for local development.
+"""Runs brokers and workers as local processes.
 
-Start with ``run.py``.
+``run.py`` is the supervisor behind ``tq dev``. ``processes.py`` is the harness of the benchmarks, demo and tests.
 """

@@ -1,22 +1,18 @@
 """The brokers of ``tq dev``: a single one, or a cluster whose nodes can be killed and restarted."""
 
-import errno
 import json
-import socket
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Final, Self
+from typing import Final
 
 import attrs
 import trio
 
 from tq import limits
+from tq.devserver.ports import HOST, PortReservations
 from tq.devserver.subprocesses import PrintLine, Subprocess
 from tq.errors import ConfigError
 
-HOST: Final = "127.0.0.1"
-RESERVATION_HOST: Final = "127.3.7.9"
-ANY_PORT: Final = 0  # Binding this port makes the kernel choose a free one.
 PORT_STRIDE: Final = 10  # The nodes of a cluster use 7379, 7389, 7399 and so on.
 READY_TIMEOUT_S: Final = 30.0
 ROLE_TIMEOUT_S: Final = 3.0
@@ -59,7 +55,7 @@ def choose_addresses(
     metrics_addresses = _parse_addresses("--metrics", metrics, count)
     web_addresses = _parse_addresses("--http", http, count)
 
-    def choose_free_address(preferred: int) -> str:
+    def choose_free_address(preferred: int | None) -> str:
         return f"{HOST}:{ports.choose(preferred)}"
 
     nodes = []
@@ -79,8 +75,8 @@ def choose_addresses(
             nodes.append(NodeAddresses(client, metrics_address, web=web_address))
         else:
             # With `--listen`, the brokers do not use the default client ports. They then avoid the default peer ports
-            # too, and let the kernel choose.
-            peer = choose_free_address(ANY_PORT if client_addresses else limits.PORT_PEER + index * PORT_STRIDE)
+            # too.
+            peer = choose_free_address(None if client_addresses else limits.PORT_PEER + index * PORT_STRIDE)
             nodes.append(NodeAddresses(client, metrics_address, peer, f"n{index + 1}", web_address))
     return nodes
 
@@ -93,56 +89,6 @@ def _parse_addresses(option: str, addresses: str | None, count: int) -> list[str
             f"{option} needs one address per node: expected {count}, got {len(parsed)}. Separate them with commas."
         )
     return parsed
-
-
-class PortReservations:
-    """Chooses free ports on 127.0.0.1, and reserves them until its ``with`` block ends.
-
-    A broker takes about a second to start listening, during which another ``tq dev`` could choose the same port. Each
-    chosen port is therefore bound on another loopback address that nothing else uses.
-    """
-
-    def __init__(self) -> None:
-        self._sockets: list[socket.socket] = []
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_error: object) -> None:
-        for held in self._sockets:
-            held.close()
-
-    def choose(self, preferred: int = ANY_PORT) -> int:
-        """Reserve and return the ``preferred`` port if it is free, and otherwise a port that the kernel chooses.
-
-        Binding port 0 lets the kernel choose. That is tried up to ten times, because another ``tq dev`` may have
-        reserved the chosen port. Raises ``ConfigError`` if no port can be reserved.
-        """
-        for port in (preferred, *[ANY_PORT] * 10):
-            with socket.socket() as probe:
-                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                try:
-                    probe.bind((HOST, port))
-                except OSError:
-                    continue
-                bound_port: int = probe.getsockname()[1]
-                if self._reserve(bound_port):
-                    return bound_port
-        raise ConfigError(f"cannot find a free port on {HOST}. Choose an address with `--listen HOST:PORT`.")
-
-    def _reserve(self, port: int) -> bool:
-        """Reserve a port against other ``tq dev`` processes, and return False if one of them has already reserved it.
-
-        The reservation is a socket bound to the same port on ``RESERVATION_HOST``. That address differs from the
-        broker's, so the broker can still listen on the port.
-        """
-        holder = socket.socket()
-        self._sockets.append(holder)
-        try:
-            holder.bind((RESERVATION_HOST, port))
-        except OSError as error:
-            return error.errno == errno.EADDRNOTAVAIL  # macOS lacks this address by default, so skip the reservation.
-        return True
 
 
 class DevBrokers:

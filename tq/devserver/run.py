@@ -9,7 +9,7 @@ broker exits unexpectedly, everything is stopped and the command fails. A node o
 import signal
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -19,8 +19,9 @@ import trio
 
 from tq import limits
 from tq.devserver import control_socket
-from tq.devserver.brokers import HOST, DevBrokers, NodeAddresses, PortReservations, choose_addresses
+from tq.devserver.brokers import DevBrokers, NodeAddresses, choose_addresses
 from tq.devserver.parent_watch import TEMPORARY_DIRECTORY_VARIABLE
+from tq.devserver.ports import HOST, PortReservations
 from tq.devserver.subprocesses import EXIT_FAILED, PrintLine, Subprocess
 from tq.errors import ConfigError
 from tq.util.app_loading import IS_DEV_VARIABLE
@@ -126,7 +127,7 @@ async def serve(
     options: DevOptions, directory: Path, environ: Mapping[str, str], print_line: PrintLine, hooks: Hooks
 ) -> int:
     """Reserve the ports, run all subprocesses until shutdown, and return the exit code."""
-    with PortReservations() as ports:
+    with closing(PortReservations()) as ports:
         nodes = choose_addresses(options.listen, options.nodes, environ, ports, options.metrics, options.web)
         return await _serve(options, nodes, directory, environ, print_line, hooks)
 

@@ -27,7 +27,7 @@ from tq.diagnosis.sizing import Retention, StoreSize, Traffic
 from tq.errors import PermissionDenied
 from tq.model.status import ClusterStatus, NodeStats
 from tq.util.quantities import format_bytes
-from tq.util.time_format import format_duration
+from tq.util.units import format_duration
 
 HANDSHAKE_TIMEOUT_S: Final = 5.0
 QUEUES_MAX: Final = 32

@@ -23,7 +23,7 @@ from typing import Any, Final
 from tq.model.enums import join_names
 from tq.util.quantities import format_ms, pluralize
 from tq.util.shell_quote import command
-from tq.util.time_format import format_rough_duration
+from tq.util.units import format_rough_duration
 
 _FORMATTER: Final = Formatter()
 _INLINE_COMMAND: Final = re.compile(r"(?<=`)(tq [^`]*)(?=`)")

@@ -12,7 +12,7 @@ from tq.attempt.state import LAZY_INIT_LOCK, AttemptState
 from tq.durable.history.rules import LOW_LEVEL_RULE, HistoryRule
 from tq.model.enums import RUN_HEADER
 from tq.util.running_task import CURRENT_CONTEXT, CURRENT_STEP, OWN_STEP_LOG
-from tq.util.seconds import Seconds
+from tq.util.units import Seconds
 from tq.verdicts import Stopped
 lazy from tq.durable.replay.step_log import StepLog
 

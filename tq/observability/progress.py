@@ -3,7 +3,7 @@
 from typing import Final
 
 from tq.model.status import ByteProgress
-from tq.util.time_format import format_rough_duration
+from tq.util.units import format_rough_duration
 
 ESTIMATE_AFTER_MS: Final = 1_000
 _UNITS: Final = ("bytes", "KiB", "MiB", "GiB", "TiB")

@@ -11,7 +11,6 @@ from typing import Any, Self, Unpack
 import anyio.lowlevel
 
 from tq.client.async_client import AsyncClient, AsyncEvents
-from tq.client.calls import Call, RequestFactory, Subscription
 from tq.client.core import ClientCore
 from tq.client.effects import Effect, Operation
 from tq.client.filters import EventFilters
@@ -22,6 +21,7 @@ from tq.client.models import TaskInfo
 from tq.client.operations.tasks import Operations
 from tq.client.operations.values import TaskValues
 from tq.client.operations.watches import FinishedTask, Watch
+from tq.client.requests import Call, RequestFactory, Subscription
 from tq.model.streams import StreamEntry
 from tq.system import Random
 from tq.testing import time_skip
@@ -30,7 +30,7 @@ from tq.testing.quiescence import QUIESCENCE_MS, waiting_without_timeout
 from tq.testing.runtime import SimRuntime
 from tq.testing.streams import StreamWait
 from tq.testing.time_skip import TimeSkip
-from tq.util.seconds import Seconds
+from tq.util.units import Seconds
 
 
 class SimulatedAsyncDriver(AsyncRunner):

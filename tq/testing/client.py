@@ -21,7 +21,7 @@ from tq.testing.history import HistoryRecorder
 from tq.testing.quiescence import waiting_without_timeout
 from tq.testing.runtime import SimRuntime
 from tq.testing.streams import StreamWait
-from tq.util.seconds import Seconds
+from tq.util.units import Seconds
 
 
 class SimulatedClient(Client):

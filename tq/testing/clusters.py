@@ -9,7 +9,7 @@ from tq.sim.checkers.replay import check_replay
 from tq.store.digest import state_digest
 from tq.testing.simulation import LEASE_DEFAULT, Simulation
 from tq.testing.worker import Worker
-from tq.util.seconds import Seconds
+from tq.util.units import Seconds
 
 SIZES = (1, 3, 5, 7)
 ELECTION_TIMEOUT_MS = 30_000

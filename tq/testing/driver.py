@@ -13,10 +13,10 @@ from typing import Any
 import attrs
 lazy import anyio.lowlevel
 
-from tq.client.calls import Call, RequestFactory, Subscription
 from tq.client.core import ClientCore, Close, Connect, Wait
 from tq.client.effects import Effect, Operation
 from tq.client.io.runner import Runner
+from tq.client.requests import Call, RequestFactory, Subscription
 from tq.errors import WaitTimeout
 from tq.protocol import messages as m
 from tq.protocol.addresses import Address

@@ -21,7 +21,7 @@ from tq.statemachine.commands import Timer
 from tq.statemachine.views import queries
 from tq.testing.quiescence import BACKGROUND_TIMERS, WaitMonitor
 from tq.testing.runtime import SimRuntime
-from tq.util.seconds import Seconds, as_optional_seconds
+from tq.util.units import Seconds, as_optional_seconds
 
 POLLS_BEFORE_SKIP: Final = 2  # Short waits behave exactly like real ones.
 

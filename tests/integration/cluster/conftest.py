@@ -11,7 +11,7 @@ import pytest
 
 from tests.integration.cluster.processes import SHORT_LEASES, Broker
 from tq import Client
-from tq.bench.processes import ProcessFailed, Sandbox
+from tq.devserver.processes import ProcessFailed, Sandbox
 
 
 @pytest.fixture

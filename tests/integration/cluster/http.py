@@ -7,7 +7,7 @@ from typing import Any
 import attrs
 
 from tests.integration.cluster.processes import Broker, Process, Sandbox, eventually, find_free_ports
-from tq.bench.processes import TQ_COMMAND
+from tq.devserver.processes import TQ_COMMAND
 
 API = "/api/v1"
 

@@ -24,7 +24,7 @@ from tests.integration.cluster.processes import ROOT, Process, Sandbox, eventual
 from tests.support import fork_server
 from tests.support.example_warnings import IN_MEMORY, check_log, check_script
 from tq import BrokerUnavailable, Client
-from tq.bench.processes import TQ_COMMAND
+from tq.devserver.processes import TQ_COMMAND
 
 COMMAND_SECONDS_MAX = 120
 SETUP = re.compile(r"(?:make [a-z]+|python3 -m venv .*|\. \.venv/bin/activate|pip install .*)(?:\n|$)(?:.*\n)*")

@@ -16,8 +16,9 @@ from typing import Any, Self
 import pytest
 
 from tests.support import fork_server
-from tq.bench.processes import TQ_COMMAND, Broker, Process, ProcessFailed, Sandbox, find_free_ports, start_all
 from tq.cli.main import main
+from tq.devserver.ports import find_free_ports
+from tq.devserver.processes import TQ_COMMAND, Broker, Process, ProcessFailed, Sandbox, start_all
 from tq.protocol import messages as m
 from tq.protocol.connection import NEED_DATA, ClientConnection, ConnectionClosed
 

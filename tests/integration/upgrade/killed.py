@@ -14,7 +14,7 @@ from typing import Final
 from tests.integration.upgrade import golden_logs, released
 from tests.integration.upgrade.golden_logs import Log
 from tests.integration.upgrade.stored import write_archive
-from tq.bench.processes import Process, Sandbox
+from tq.devserver.processes import Process, Sandbox
 from tq.model import cbor
 from tq.model.task_spec import parse
 from tq.raft.offline_reader import OfflineLogReader

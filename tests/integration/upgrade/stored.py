@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.integration.upgrade import basic_workload, released, workflow_workload
 from tests.integration.upgrade.suspended import suspend_orders
 from tq import Client
-from tq.bench.processes import TQ_COMMAND, Broker, Sandbox
+from tq.devserver.processes import TQ_COMMAND, Broker, Sandbox
 
 FOLDER = Path(__file__).parent / "stored"
 BACKUPS = Path(__file__).parent / "backups"

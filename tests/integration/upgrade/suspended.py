@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.integration.cluster.processes import eventually
 from tests.integration.upgrade.durable_orders import AFTER_APPROVAL, BEFORE_APPROVAL, LEDGER
 from tq import Client
-from tq.bench.processes import Process, Sandbox
+from tq.devserver.processes import Process, Sandbox
 
 HERE = Path(__file__).parent
 WAIT_S = 60.0

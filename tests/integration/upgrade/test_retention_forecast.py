@@ -8,7 +8,7 @@ import pytest
 from tests.integration.cluster.processes import eventually
 from tests.support.fault_injection.machine import Machines, skip_reason
 from tq import Client, TaskSpec
-from tq.bench.processes import TQ_COMMAND, Sandbox
+from tq.devserver.processes import TQ_COMMAND, Sandbox
 
 pytestmark = pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason()))
 

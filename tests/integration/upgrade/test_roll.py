@@ -11,7 +11,7 @@ from tests.integration.upgrade.conftest import Old
 from tests.integration.upgrade.rolling import Cluster
 from tests.integration.upgrade.versions import WAIT_S
 from tq import Client
-from tq.bench.processes import pause_while_alive
+from tq.devserver.processes import pause_while_alive
 
 pytestmark = pytest.mark.release
 

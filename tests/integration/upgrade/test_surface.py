@@ -16,7 +16,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.integration.upgrade.conftest import Old
 from tests.integration.upgrade.released import ROOT
 from tq import Client
-from tq.bench.processes import Sandbox, find_free_ports
+from tq.devserver.ports import find_free_ports
+from tq.devserver.processes import Sandbox
 
 Surface = dict[str, list[str]]
 HARMLESS_CHANGES = {"[storage]": {"checkpoint_ms defaults to 100"}}  # The interval affects only speed.

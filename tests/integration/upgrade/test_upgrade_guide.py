@@ -15,7 +15,7 @@ from tests.integration.upgrade.rolling import Cluster
 from tests.integration.upgrade.suspended import take_effects
 from tests.integration.upgrade.versions import WAIT_S, is_caught_up, read_digest, read_formats, run
 from tq import Client
-from tq.bench.processes import pause_while_alive
+from tq.devserver.processes import pause_while_alive
 
 AUTHORS = released.RELEASES[released.RELEASES.index(released.FOURTH) :]
 """The releases whose worker starts the durable tasks."""

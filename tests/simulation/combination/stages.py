@@ -11,7 +11,7 @@ from tests.simulation.combination.setup import Setup
 from tests.simulation.combination.triggers import Triggers
 from tests.support.embedded_host import create_worker
 from tq import Client
-from tq.bench.processes import Sandbox, pause_while_alive
+from tq.devserver.processes import Sandbox, pause_while_alive
 from tq.model.cleanup_rows import read_children
 from tq.model.step_record import is_start_record
 from tq.model.value_record import find_write

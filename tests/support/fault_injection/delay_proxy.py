@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.support.fault_injection.machine import Delays, compile_c
-from tq.bench.processes import READY_SECONDS_MAX, ProcessFailed, Sandbox, find_free_ports, pause_while_alive
+from tq.devserver.ports import find_free_ports
+from tq.devserver.processes import READY_SECONDS_MAX, ProcessFailed, Sandbox, pause_while_alive
 
 SOURCE = Path(__file__).with_suffix(".c")
 

@@ -25,7 +25,7 @@ from typing import IO, Any
 
 from tests.support.fork_server.preloads import BROKER, LIBRARIES, SOURCE_ROOT, choose_preloads
 from tests.support.fork_server.server import NUMBER
-from tq.bench.processes import spawn as spawn_interpreter
+from tq.devserver.processes import spawn as spawn_interpreter
 
 BROKER_SERVERS = 3
 """Brokers use this many servers in turn. Forks share a hash seed, which could hide nondeterminism between replicas."""
@@ -35,7 +35,7 @@ STARTUP_VARIABLE_PREFIXES = ("PYTHON", "LD_", "LC_", "LANG", "TZ", "COVERAGE_", 
 
 
 class ForkedProcess:
-    """A forked command, with the part of ``subprocess.Popen``'s interface that ``tq.bench.processes`` uses."""
+    """A forked command, with the part of ``subprocess.Popen``'s interface that ``tq.devserver.processes`` uses."""
 
     def __init__(self, connection: socket.socket, argv: Sequence[str]) -> None:
         self._connection = connection
@@ -109,7 +109,7 @@ class _Server:
 def spawn(
     argv: Sequence[str], cwd: Path, env: Mapping[str, str], log: IO[bytes]
 ) -> ForkedProcess | subprocess.Popen[bytes]:
-    """Start a command like ``tq.bench.processes.spawn``, by forking if possible."""
+    """Start a command like ``tq.devserver.processes.spawn``, by forking if possible."""
     if (server := _server_for(argv, cwd, env)) is None:
         return spawn_interpreter(argv, cwd, env, log)
     with open(os.devnull, "r+b") as stdin:

@@ -9,7 +9,7 @@ from typing import Any
 from tests.integration.cluster.processes import tq
 from tests.system.hosts.network import Host, Network
 from tq import Client
-from tq.bench.processes import TQ_COMMAND, Process, ProcessFailed
+from tq.devserver.processes import TQ_COMMAND, Process, ProcessFailed
 
 BROKERS = ("broker1", "broker2", "broker3")
 ADDRESSES = ",".join(f"{name}:7379" for name in BROKERS)

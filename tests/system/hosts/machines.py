@@ -10,7 +10,7 @@ from tests.integration.cluster.processes import EAGER, ROOT, eventually
 from tests.system.hosts.cluster import SHORT, ask
 from tests.system.hosts.network import Host, Network
 from tq import Client
-from tq.bench.processes import TQ_COMMAND
+from tq.devserver.processes import TQ_COMMAND
 
 PAGE = (ROOT / "docs" / "operations" / "membership.md").read_text()
 

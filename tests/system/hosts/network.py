@@ -19,7 +19,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from tq.bench.processes import Process
+from tq.devserver.processes import Process
 
 PRIVATE_DIRECTORIES = ("etc", "run", "var")
 REQUIRED_COMMANDS = ("ip", "nft", "nsenter", "ss", "tc", "unshare")

@@ -10,8 +10,8 @@ from tests.integration.cluster.processes import LOAD_PAUSE_S, ROOT, eventually
 from tests.system.hosts.machines import Machines, documented_commands
 from tests.system.hosts.network import Network, skip_reason
 from tq import Client
-from tq.bench.processes import TQ_COMMAND
 from tq.broker.server.addresses import UNIX_SOCKET_NAME
+from tq.devserver.processes import TQ_COMMAND
 from tq.errors import TqError
 
 pytestmark = pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason()))

@@ -16,7 +16,7 @@ from tests.integration.cluster.processes import EAGER
 from tests.system.hosts.cluster import ask, init
 from tests.system.hosts.network import Host, Network, skip_reason
 from tq import Client, limits
-from tq.bench.processes import TQ_COMMAND, pause_while_alive
+from tq.devserver.processes import TQ_COMMAND, pause_while_alive
 
 pytestmark = pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason()))
 

@@ -12,7 +12,7 @@ from tests.integration.cluster.processes import LOAD_PAUSE_S, ROOT, eventually
 from tests.system.hosts.machines import Machines
 from tests.system.hosts.network import Network, skip_reason
 from tq import Client, TaskSpec, limits
-from tq.bench.processes import TQ_COMMAND
+from tq.devserver.processes import TQ_COMMAND
 from tq.diagnosis.nodes import describe_copy_progress
 from tq.errors import TqError
 

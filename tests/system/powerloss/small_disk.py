@@ -16,9 +16,9 @@ from tests.integration.cluster.tasks import log_tasks
 from tests.support.embedded_host import create_worker
 from tests.system.powerloss import file_systems
 from tq import Client, Grant, Session
-from tq.bench.processes import Broker, Sandbox, start_all
 from tq.broker.leader.disk_watch import SAFE_WATERMARK_BYTES
 from tq.client.specs import TaskSpec
+from tq.devserver.processes import Broker, Sandbox, start_all
 from tq.errors import DiskFull
 from tq.worker.attempts.held_writes import LOG_DROPPED_EVENT
 

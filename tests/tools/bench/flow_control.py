@@ -15,8 +15,8 @@ from tests.tools.bench import limited_tasks, mock_provider
 from tests.tools.bench.mock_provider import TOKENS_PER_WINDOW, WINDOW_SECONDS
 from tq import Priority, Task
 from tq.bench.measurements import Measurement
-from tq.bench.processes import ProcessFailed
 from tq.bench.testbed import DEFAULT_QUEUE, BenchCluster
+from tq.devserver.processes import ProcessFailed
 
 SCENARIO: Final = "limits"
 MEAN_TOKENS: Final = 500

@@ -13,7 +13,6 @@ from tests.tools.bench.null_listener import NullListener
 from tests.tools.bench.preauth_load import KINDS
 from tq import TaskSpec
 from tq.bench.measurements import Measurement
-from tq.bench.processes import TQ_COMMAND, ProcessFailed, find_free_ports
 from tq.bench.scenarios import (
     FULL,
     NO_CERTIFICATES,
@@ -28,6 +27,8 @@ from tq.bench.scenarios import (
 from tq.bench.tasks import NOOP, UNHANDLED
 from tq.bench.testbed import OVERTIME_SECONDS, BenchCluster
 from tq.bench.tls_testbed import TlsBenchCluster, can_make_certificates
+from tq.devserver.ports import find_free_ports
+from tq.devserver.processes import TQ_COMMAND, ProcessFailed
 from tq.system import RealClock
 
 APPLY_TASKS = 20_000

@@ -21,7 +21,7 @@ from tests.tools.peers.steps import measure, restate
 from tests.tools.peers.workflows import measure as workflows
 from tests.tools.performance import readme
 from tq.bench import report
-from tq.bench.processes import interrupt_on_sigterm
+from tq.devserver.processes import interrupt_on_sigterm
 
 PARTS = {
     "loopback": (clusters.loopback_table, ("rabbitmq-server",)),

@@ -15,7 +15,7 @@ from typing import IO
 from tests.tools.peers import mark, profiled, rounds, task_path
 from tests.tools.peers.common import ROOT, Runs
 from tq import App
-from tq.bench.processes import TQ_COMMAND, Process, Sandbox, start_all
+from tq.devserver.processes import TQ_COMMAND, Process, Sandbox, start_all
 
 OPERATIONS = 1_000
 WARM_UP_OPERATIONS = 100

@@ -11,8 +11,8 @@ from tests.tools.peers.common import tq
 from tests.tools.peers.tasks import Peer, Testbed
 from tests.tools.peers.zones import Zones, verify_delays
 from tests.tools.performance.common import describe_run_briefly
-from tq.bench.processes import Sandbox
 from tq.bench.submitters import CONNECTIONS
+from tq.devserver.processes import Sandbox
 
 NODES = 3
 TQ, RABBITMQ = "tq, three nodes", "RabbitMQ, three nodes"

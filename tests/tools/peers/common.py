@@ -5,7 +5,7 @@ import select
 from pathlib import Path
 
 from tests.tools.peers.zones import Node, Zones
-from tq.bench.processes import Process, ProcessFailed, Sandbox, start_all
+from tq.devserver.processes import Process, ProcessFailed, Sandbox, start_all
 
 ROOT = Path(__file__).resolve().parents[3]
 PERFORMANCE_PAGE = ROOT / "docs" / "reference" / "performance.md"

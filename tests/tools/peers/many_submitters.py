@@ -15,8 +15,8 @@ import pika
 from pika import frame, spec
 
 from tests.tools.peers import mark, on_rabbitmq, on_tq
-from tq.bench.processes import READY_SECONDS_MAX
 from tq.bench.submitters import CONNECTIONS, RECEIVE_BYTES, Caller, Requests, TaskCaller
+from tq.devserver.processes import READY_SECONDS_MAX
 from tq.model import task_spec
 from tq.net.options import ConnectionOptions
 

@@ -7,7 +7,8 @@ import time
 from pathlib import Path
 
 from tests.tools.peers.zones import Node, Zones
-from tq.bench.processes import Process, ProcessFailed, Sandbox, find_free_ports
+from tq.devserver.ports import find_free_ports
+from tq.devserver.processes import Process, ProcessFailed, Sandbox
 
 READY_SECONDS_MAX = 180.0
 ERLANG = "-start_epmd false -kernel inet_dist_use_interface {127,0,0,1}"

@@ -9,7 +9,7 @@ from importlib.metadata import version
 
 from tests.tools.peers import rounds
 from tests.tools.peers.common import tq
-from tq.bench.processes import Sandbox
+from tq.devserver.processes import Sandbox
 
 TQ, CELERY = "tq, including one submission", "Celery, without a submission"
 PROGRAMS = {

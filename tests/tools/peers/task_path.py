@@ -18,7 +18,7 @@ from tests.tools.peers import profiled, rounds, traced
 from tests.tools.peers.common import ROOT
 from tests.tools.peers.traced import Call
 from tq import App
-from tq.bench.processes import TQ_COMMAND, Process, Sandbox
+from tq.devserver.processes import TQ_COMMAND, Process, Sandbox
 
 TASKS = 30
 WARM_UP_TASKS = 8

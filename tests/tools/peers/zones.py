@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from tests.support.fault_injection.delay_proxy import DelayProxy
 from tests.support.fault_injection.machine import Delays, Machines
-from tq.bench.processes import Process, ProcessFailed, Sandbox
+from tq.devserver.processes import Process, ProcessFailed, Sandbox
 
 ROUND_TRIP_MS = 1
 SYNC_MS = 2

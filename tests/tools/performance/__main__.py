@@ -11,7 +11,7 @@ from tests.tools.peers.common import PERFORMANCE_PAGE
 from tests.tools.performance import capacity, chart, readme, steady
 from tests.tools.performance.common import describe_run
 from tq.bench import report
-from tq.bench.processes import interrupt_on_sigterm
+from tq.devserver.processes import interrupt_on_sigterm
 
 
 def write_table(name: str, lines: Iterable[str]) -> None:

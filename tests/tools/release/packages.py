@@ -16,7 +16,7 @@ from pathlib import Path
 
 from tests.tools.performance.readme import list_measured_versions
 from tests.tools.release.pythons import ROOT, find_python, run
-from tq.bench.processes import find_free_ports
+from tq.devserver.ports import find_free_ports
 from tq.revision import revision
 
 SUMS = Path("dist", "SHA256SUMS")

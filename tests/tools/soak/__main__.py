@@ -22,16 +22,8 @@ from tests.tools.soak import probe
 from tests.tools.soak.growth import Sample, find_growth
 from tq import Client, WaitTimeout
 from tq.bench.host_info import read_cpu_seconds, read_memory_mb
-from tq.bench.processes import (
-    TQ_COMMAND,
-    Broker,
-    Process,
-    ProcessFailed,
-    Sandbox,
-    find_free_ports,
-    interrupt_on_sigterm,
-    start_all,
-)
+from tq.devserver.ports import find_free_ports
+from tq.devserver.processes import TQ_COMMAND, Broker, Process, ProcessFailed, Sandbox, interrupt_on_sigterm, start_all
 from tq.limits import MIB
 
 ROOT = Path(__file__).parents[3]

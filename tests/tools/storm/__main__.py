@@ -25,8 +25,8 @@ from tests.integration.upgrade.released import unpack
 from tq import Client, TaskSpec, limits
 from tq.auth import api_keys
 from tq.bench.host_info import read_cpu_seconds
-from tq.bench.processes import TQ_COMMAND, Broker, Process, ProcessFailed, Sandbox, interrupt_on_sigterm, start_all
 from tq.broker.server.tls import HYBRIDS_SINCE
+from tq.devserver.processes import TQ_COMMAND, Broker, Process, ProcessFailed, Sandbox, interrupt_on_sigterm, start_all
 from tq.errors import TqError
 from tq.system import RealRandom
 

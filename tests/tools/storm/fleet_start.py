@@ -22,8 +22,8 @@ from pathlib import Path
 
 from tq.bench.host_info import read_cpu_seconds, read_memory_mb
 from tq.bench.measurements import summarize_latencies
-from tq.bench.processes import interrupt_on_sigterm
 from tq.bench.testbed import BenchCluster
+from tq.devserver.processes import interrupt_on_sigterm
 from tq.errors import from_wire
 from tq.protocol import messages as m
 from tq.protocol.codec import REPLY_BIT, decode, encode

@@ -19,7 +19,7 @@ import attrs
 import psutil
 
 from tq import Client, Stopped, TaskInfo, WaitTimeout
-from tq.bench.processes import Process, Sandbox, interrupt_on_sigterm
+from tq.devserver.processes import Process, Sandbox, interrupt_on_sigterm
 
 ROOT = Path(__file__).resolve().parents[3]
 MODULE = "tests.tools.timeouts.tasks"

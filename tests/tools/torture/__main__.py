@@ -5,7 +5,7 @@ import sys
 
 from tests.system.hosts.network import skip_reason
 from tests.tools.torture.run import main
-from tq.bench.processes import interrupt_on_sigterm
+from tq.devserver.processes import interrupt_on_sigterm
 
 parser = argparse.ArgumentParser(prog="python -m tests.tools.torture", description=__doc__)
 parser.add_argument("--minutes", type=float, default=5.0, help="how long to run clients and inject faults")

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from tests.tools.torture.chaos import ALL, LEADER, MACHINE_ACTIONS, Fault
 from tests.tools.torture.failed import TortureFailed
 from tests.tools.torture.group import STOP_SECONDS_MAX, Group
-from tq.bench.processes import Broker, Process, pause_while_alive
+from tq.devserver.processes import Broker, Process, pause_while_alive
 
 SKEW_MS = (-3_600_000, -90_000, -7_000, 7_000, 90_000, 3_600_000)
 GRIND_MS = (5, 50, 300)

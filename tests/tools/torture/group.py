@@ -12,7 +12,7 @@ from tests.tools.torture.hosts import Hosts
 from tests.tools.torture.links import Links, Proxies
 from tests.tools.torture.node_pool import NodePool
 from tq import Client
-from tq.bench.processes import Broker, Sandbox, Settings
+from tq.devserver.processes import Broker, Sandbox, Settings
 from tq.errors import TqError
 
 SETTINGS = {

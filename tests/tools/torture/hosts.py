@@ -16,7 +16,7 @@ from tests.integration.cluster.processes import tq
 from tests.system.hosts.cluster import ask, init
 from tests.system.hosts.network import NETWORK, Host, Network
 from tq import Client
-from tq.bench.processes import Broker, Process, Sandbox, Settings
+from tq.devserver.processes import Broker, Process, Sandbox, Settings
 
 PORTS = (7379, 7380, 9091)  # the defaults of ``tq config init``
 ROLES = {"client": "operator", "worker": "worker", "seller": "worker", "rough": "worker"}

@@ -20,7 +20,7 @@ from tests.tools.torture.chaos import LEADER, SECONDS, Fault
 from tests.tools.torture.failed import TortureFailed
 from tests.tools.torture.group import DISAGREED, STOP_SECONDS_MAX, Group
 from tq import Client, TqError, limits
-from tq.bench.processes import TQ_COMMAND, Broker, Process, ProcessFailed, Sandbox, pause_while_alive
+from tq.devserver.processes import TQ_COMMAND, Broker, Process, ProcessFailed, Sandbox, pause_while_alive
 from tq.store.store import STORE_FORMAT
 
 COMMAND_SECONDS_MAX = 300.0

@@ -11,7 +11,8 @@ from collections.abc import Sequence
 
 from cluster.tcp_proxy import TcpProxy
 from tests.support.fault_injection.machine import Machine, Machines
-from tq.bench.processes import Broker, Sandbox, Settings, find_free_ports
+from tq.devserver.ports import find_free_ports
+from tq.devserver.processes import Broker, Sandbox, Settings
 
 SPARES = 2
 

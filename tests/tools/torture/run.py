@@ -50,7 +50,7 @@ from tests.tools.torture.membership import Operator
 from tests.tools.torture.recorder import Recorder
 from tests.tools.torture.work import ORDERS, PARTS, QUEUES, STOP
 from tq import Client
-from tq.bench.processes import Process, Sandbox
+from tq.devserver.processes import Process, Sandbox
 from tq.errors import InvalidState, TqError
 from tq.sim.checkers.history import Violation, check, highest_fence
 from tq.sim.checkers.history_records import History, parse

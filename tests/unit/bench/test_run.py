@@ -10,8 +10,8 @@ import pytest
 
 from tq.bench import host_info, report, run
 from tq.bench.measurements import Measurement
-from tq.bench.processes import ProcessFailed
 from tq.bench.scenarios import Scale
+from tq.devserver.processes import ProcessFailed
 
 
 def fast(_scale: Scale) -> Iterator[Measurement]:

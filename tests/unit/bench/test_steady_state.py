@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from tq.bench import steady_state
-from tq.bench.processes import ProcessFailed
 from tq.bench.steady_state import Load, Retention
+from tq.devserver.processes import ProcessFailed
 from tq.errors import NotFound
 
 RETENTION = Retention(finished_keep_tasks=5_000, tombstone_keep_ms=1_000)

@@ -6,9 +6,9 @@ The test decides what arrives and when.
 from collections.abc import Sequence
 from typing import Any
 
-from tq.client.calls import Call
 from tq.client.core import ClientCore, Close, Connect, FindLeader, State, Wait
 from tq.client.effects import AwaitReply, Pause, SendRequest, StartRequest
+from tq.client.requests import Call
 from tq.errors import TqError, to_wire
 from tq.protocol import messages as m
 from tq.protocol.addresses import AddressRotation, parse

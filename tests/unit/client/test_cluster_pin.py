@@ -9,8 +9,8 @@ import pytest
 
 from tests.unit.client.rig import CoreRig
 from tq import App
-from tq.client.calls import Call, Subscription
 from tq.client.core import ClientCore, Connect, State
+from tq.client.requests import Call, Subscription
 from tq.contrib import celery_clients
 from tq.errors import BrokerUnavailable
 from tq.net.options import ConnectionOptions

@@ -6,8 +6,8 @@ import pytest
 
 from tests.unit.client.rig import CoreRig
 from tq.client import core as c
-from tq.client.calls import OUTCOME_UNKNOWN_ADVICE, Call, Subscription
 from tq.client.core import Close, Connect, State, Wait
+from tq.client.requests import OUTCOME_UNKNOWN_ADVICE, Call, Subscription
 from tq.errors import (
     Backpressure,
     BrokerUnavailable,

@@ -3,8 +3,8 @@
 import pytest
 
 from tests.unit.client.rig import CoreRig
-from tq.client.calls import Subscription
 from tq.client.core import CLAIM_RECALL_MS, DRAIN_MS, ORDINAL_LAST, Connect, FindLeader, Wait
+from tq.client.requests import Subscription
 from tq.protocol import messages as m
 from tq.protocol.addresses import UNREACHABLE_SKIP_MS
 from tq.protocol.peer import LEADER, MOVES, UNUSED_CLAIM_SEQ

@@ -6,8 +6,8 @@ import pytest
 
 from tests.unit.client.rig import CoreRig
 from tq import limits
-from tq.client.calls import Call
 from tq.client.core import State
+from tq.client.requests import Call
 from tq.errors import BrokerUnavailable
 from tq.protocol import messages as m
 

@@ -6,10 +6,10 @@ import pytest
 
 from tests.unit.client.rig import CoreRig
 from tq import errors
-from tq.client.calls import Call, RequestFactory
 from tq.client.ids import to_text
 from tq.client.models import Changed
 from tq.client.operations.submits import decode_submit_reply, raise_if_rejected
+from tq.client.requests import Call, RequestFactory
 from tq.model.enums import SubmitOutcome
 from tq.model.task_spec import Spec, encode
 from tq.protocol import messages as m

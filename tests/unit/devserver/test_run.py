@@ -1,13 +1,14 @@
 """The addresses, commands and banner of ``tq dev``. The integration tests cover its real processes."""
 
 import socket
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from tq.bench.processes import find_free_ports
 from tq.devserver import brokers, run
-from tq.devserver.brokers import NodeAddresses, PortReservations, choose_addresses
+from tq.devserver.brokers import NodeAddresses, choose_addresses
+from tq.devserver.ports import HOST, PortReservations
 from tq.devserver.run import DevOptions
 from tq.errors import ConfigError
 
@@ -18,16 +19,17 @@ THREE = [NodeAddresses(f"127.0.0.1:40{n}", f"127.0.0.1:41{n}", f"127.0.0.1:42{n}
 
 
 def test_ports_prefer_the_requested_port_unless_it_is_taken() -> None:
-    (port,) = find_free_ports(1)
-    with socket.create_server((brokers.HOST, port)), PortReservations() as ports:
+    with closing(PortReservations()) as ports:
+        port = ports.choose()
+    with socket.create_server((HOST, port)), closing(PortReservations()) as ports:
         assert ports.choose(port) != port
-    with PortReservations() as ports:
+    with closing(PortReservations()) as ports:
         assert ports.choose(port) == port
 
 
 def test_concurrent_instances_choose_different_ports() -> None:
     """Neither instance is listening yet."""
-    with PortReservations() as first_ports, PortReservations() as second_ports:
+    with closing(PortReservations()) as first_ports, closing(PortReservations()) as second_ports:
         first, second = (choose_addresses(None, 3, {}, ports) for ports in (first_ports, second_ports))
         chosen = [address for node in (*first, *second) for address in (node.listen, node.metrics, node.peer, node.web)]
     assert len(set(chosen)) == len(chosen)
@@ -35,11 +37,11 @@ def test_concurrent_instances_choose_different_ports() -> None:
 
 def test_released_port_is_immediately_reusable() -> None:
     """A broker can listen on a reserved port, and the port can be reserved again after it has had clients."""
-    with PortReservations() as ports:
-        port = ports.choose(find_free_ports(1)[0])
-        with socket.create_server((brokers.HOST, port)) as listener, socket.create_connection((brokers.HOST, port)):
+    with closing(PortReservations()) as ports:
+        port = ports.choose()
+        with socket.create_server((HOST, port)) as listener, socket.create_connection((HOST, port)):
             listener.accept()[0].close()
-    with PortReservations() as ports:
+    with closing(PortReservations()) as ports:
         assert ports.choose(port) == port
 
 
@@ -51,7 +53,7 @@ def test_explicit_addresses_are_kept() -> None:
 
 
 def test_cluster_nodes_get_distinct_addresses() -> None:
-    with PortReservations() as ports:
+    with closing(PortReservations()) as ports:
         nodes = choose_addresses("127.0.0.1:4000, 127.0.0.1:4010,127.0.0.1:4020", 3, {}, ports)
     assert [node.name for node in nodes] == ["n1", "n2", "n3"]
     assert [node.listen for node in nodes] == ["127.0.0.1:4000", "127.0.0.1:4010", "127.0.0.1:4020"]
@@ -62,7 +64,7 @@ def test_cluster_nodes_get_distinct_addresses() -> None:
 
 def test_web_and_metrics_addresses_can_be_set_per_node() -> None:
     metrics, pages = (["127.0.0.1:51", "127.0.0.1:52", "127.0.0.1:53"], ["127.0.0.1:61", "", "127.0.0.1:63"])
-    with PortReservations() as ports:
+    with closing(PortReservations()) as ports:
         nodes = choose_addresses(None, 3, {brokers.METRICS_VARIABLE: "x"}, ports, ",".join(metrics), ",".join(pages))
     assert [(node.metrics, node.web) for node in nodes] == list(zip(metrics, pages, strict=True))
 

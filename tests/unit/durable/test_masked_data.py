@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tq.durable.errors.packed import mask_value
-from tq.util.credential_headers import mask_headers
+from tq.util.credentials import mask_headers
 
 KEPT = [
     {"apiKey": ["This field is required."]},

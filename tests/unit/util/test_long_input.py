@@ -14,7 +14,7 @@ from tq.errors import InvalidRequest, TqError
 from tq.net.options import ConnectionOptions
 from tq.protocol.addresses import BROKERS_CHARS_MAX, mask_brokers
 from tq.util import redact
-from tq.util.credential_headers import mask_headers
+from tq.util.credentials import mask_headers
 
 CPU_SECONDS_MAX = 2
 """A linear search needs a small fraction of this, and a quadratic one several times as long."""

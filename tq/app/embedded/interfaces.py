@@ -11,19 +11,10 @@ from tq.calls.interfaces import ClientMethod
 from tq.client.sync_client import Client
 from tq.net.options import Pins
 from tq.worker.handlers import Handlers
-lazy from tq.diagnosis.findings import Problem
 
 # Each framework has its own types for the arguments, so narrower ones would reject some of their applications.
 type WsgiApplication = Callable[[Any, Any], Iterable[bytes]]
 type AsgiApplication = Callable[[Any, Any, Any], Awaitable[None]]
-
-
-class OutboxRelay(Protocol):
-    """The part of ``WorkerRelay`` that embedded mode uses. Integrations build on apps, so it cannot be imported."""
-
-    def start(self) -> object: ...
-    def close(self) -> None: ...
-    def find_problems(self) -> Iterable[Problem]: ...
 
 
 class EmbeddableApp(Protocol):

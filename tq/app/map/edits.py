@@ -28,7 +28,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from tq.serialization.layouts import LAYOUTS
-from tq.util.credential_fields import has_credential
+from tq.util.credentials import has_credential
 
 DEPTH_MAX: Final = 50
 _PRINTABLE: Final = (Number, type(None), PurePath, date, time, timedelta, UUID, range)

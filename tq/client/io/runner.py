@@ -7,8 +7,8 @@ uses its simulated cluster. All of them run every operation in the same way.
 from abc import ABC, abstractmethod
 from typing import Any
 
-from tq.client.calls import Call, RequestFactory, Subscription
 from tq.client.effects import AwaitReply, Effect, Operation, Pause, SendRequest, StartRequest, Subscribe
+from tq.client.requests import Call, RequestFactory, Subscription
 from tq.errors import TqError
 from tq.util.suggested_commands import address_commands
 

@@ -15,10 +15,10 @@ import anyio
 import anyio.lowlevel
 lazy import trio
 
-from tq.client.calls import Call, RequestFactory, Subscription
 from tq.client.core import ClientCore
 from tq.client.io.runner import AsyncRunner
 from tq.client.io.sync_driver import SyncDriver
+from tq.client.requests import Call, RequestFactory, Subscription
 from tq.system import Clock
 from tq.util.event_loop import current_loop_library
 

@@ -28,7 +28,7 @@ from tq.model.owners import is_inherited, owner_of, with_inherited
 from tq.model.task_spec import Spec, encode_with, options_of, parse, parse_each
 from tq.model.trace_headers import as_repeat_of, spec_without_trace
 from tq.protocol import messages as m
-from tq.util.seconds import Seconds
+from tq.util.units import Seconds
 
 Send = Callable[[list[bytes]], Operation[list[Submitted]]]
 """Submits encoded tasks, and returns their outcomes followed by those of any groups."""

@@ -33,7 +33,7 @@ from tq.model.enums import NO_FAILURE
 from tq.model.owners import SHARED_TAG, is_cleanup, owner_of
 from tq.util.lazy_attrs import lazy_frozen
 from tq.util.running_task import CURRENT_CONTEXT
-from tq.util.seconds import Seconds
+from tq.util.units import Seconds
 from tq.util.user_keys import KeyValue
 
 OWNERS_FORMAT: Final = 15

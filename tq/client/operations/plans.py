@@ -2,14 +2,14 @@
 
 from typing import Any, Final
 
-from tq.client.calls import RequestFactory
 from tq.client.effects import Operation, SendRequest, bind_request, expect_reply
 from tq.client.operations.base import BaseOperations
 from tq.client.parent_task import Placement, Upload, with_workflow
+from tq.client.requests import RequestFactory
 from tq.errors import BrokerUnavailable, NotFound
 from tq.model.positions import SUBMIT_ITEM_ERROR
 from tq.protocol import messages as m
-from tq.util.seconds import Seconds
+from tq.util.units import Seconds
 
 RESENDS_MAX: Final = 10
 """How often a request is repeated if no broker responds, where giving up would lose a result."""

@@ -12,7 +12,7 @@ from tq.model import rates
 from tq.model.admin_options import QUEUE
 from tq.model.task_options import Field
 from tq.protocol import messages as m
-from tq.util.seconds import Seconds
+from tq.util.units import Seconds
 
 UNSET = sentinel("UNSET")
 """The marker for an omitted argument. None cannot serve, because it resets a setting to its default."""

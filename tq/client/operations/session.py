@@ -48,7 +48,7 @@ from tq.protocol.outcomes import (
     estimate_size,
     is_valid_content_type,
 )
-from tq.util.seconds import Seconds
+from tq.util.units import Seconds
 
 TASKS_FORMAT: Final = "a list of tasks returned by `claim()`, or of (id, fence) tuples"
 

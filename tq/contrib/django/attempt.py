@@ -13,7 +13,7 @@ from tq.attempt.outcomes import Result, outcome_of_result
 from tq.contrib.django.results import get_enqueue_time
 from tq.contrib.django.task_encoding import apply_submit_options, set_frozen_fields
 from tq.model.enums import FAIL
-from tq.util.credential_headers import mask_headers
+from tq.util.credentials import mask_headers
 from tq.worker.context import AttemptContext
 from tq.worker.middleware import is_suspended
 

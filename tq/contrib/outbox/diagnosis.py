@@ -15,7 +15,7 @@ from tq.model.task_spec import parse
 from tq.system import RealClock
 from tq.util.quantities import pluralize
 from tq.util.shell_quote import command
-from tq.util.time_format import format_duration
+from tq.util.units import format_duration
 
 WATCH_S: Final = 3.0
 """How long the oldest row must stay to count as stalled. A row's age proves nothing, as it may have just committed."""

@@ -87,7 +87,7 @@ from tq.errors import (
 from tq.limits import BATCH_TASKS_MAX, MIB
 from tq.model.key_errors import is_key_conflict
 from tq.system import RealClock, RealRandom
-from tq.util.seconds import Seconds, as_seconds
+from tq.util.units import Seconds, as_seconds
 from tq.worker.outbox_relay import OutboxReading
 
 log = logging.getLogger("tq.outbox")

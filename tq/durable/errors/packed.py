@@ -17,7 +17,7 @@ from tq.serialization.custom_codecs import guarded
 from tq.serialization.library_values import coerce_collection
 from tq.serialization.nested_values import replace_children
 from tq.serialization.roundtrip import ErrorStandIn
-from tq.util.credential_headers import MASK, is_credential_header, is_ordinary_data, mask_headers
+from tq.util.credentials import MASK, is_credential_header, is_ordinary_data, mask_headers
 
 _NOT_STORED: Final = "_tq_not_stored"  # A stored attribute that lists the attributes which were stored only as text.
 ERROR_BYTES_MAX: Final = STEP_LOG_ROW_BYTES_MAX - 256 * 1024  # The record also holds a message and a traceback.

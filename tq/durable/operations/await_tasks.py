@@ -69,7 +69,7 @@ from tq.serialization.custom_codecs import encrypts
 from tq.serialization.list_types import runtime_result_hint
 from tq.util.event_loop import current_loop_library
 from tq.util.running_task import unrecorded_clock
-from tq.util.seconds import Seconds, as_optional_seconds
+from tq.util.units import Seconds, as_optional_seconds
 lazy from tq.client.models import TaskInfo
 
 _DEFINITIVE_REASONS: Final = frozenset(reason.name.lower() for reason in IMMEDIATE_UNDO_REASONS)

@@ -11,7 +11,7 @@ from tq.calls.interfaces import AppInterface
 from tq.calls.nodes import Nodes
 from tq.calls.read_ahead import ReadAhead
 from tq.client.models import Submitted, TaskInfo
-from tq.util.seconds import Seconds
+from tq.util.units import Seconds
 
 
 class HandleInterface(Protocol):

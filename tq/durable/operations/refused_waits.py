@@ -24,7 +24,7 @@ from tq.limits import NAME_CHARS_MAX
 from tq.model import step_record
 from tq.model.divergence import WAIT_REFUSAL, Cause, Divergence
 from tq.util.running_task import CURRENT_STEP
-from tq.util.seconds import Seconds, as_optional_seconds
+from tq.util.units import Seconds, as_optional_seconds
 from tq.verdicts import Fatal, Stopped
 lazy from tq.durable.replay.call_sites import current_site
 lazy from tq.durable.replay.step_log import StepLog

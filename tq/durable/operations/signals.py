@@ -55,7 +55,7 @@ from tq.model.task_spec import JSON
 from tq.serialization.coercion import call_coercing
 from tq.serialization.custom_codecs import guarded, is_randomized
 from tq.serialization.set_order import sorting_random_sets
-from tq.util.seconds import Seconds
+from tq.util.units import Seconds
 
 _NAME_PREFIX: Final = "receive "
 _HOLD_POLL_S: Final = 0.05

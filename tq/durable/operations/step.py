@@ -34,7 +34,7 @@ from tq.runtime.frames import caller_frame
 from tq.util.event_loop import current_loop_library, is_async_callable
 from tq.util.libraries import list_hooks
 from tq.util.running_task import CURRENT_STEP, OWN_STEP_LOG, is_worker, unrecorded_clock
-from tq.util.seconds import Seconds
+from tq.util.units import Seconds
 from tq.verdicts import Stopped
 
 

@@ -46,7 +46,7 @@ from tq.util.event_loop import current_loop_library
 from tq.util.interrupt_safe import Event, new_lock
 from tq.util.libraries import list_hooks
 from tq.util.running_task import CURRENT_TRY
-from tq.util.seconds import Seconds
+from tq.util.units import Seconds
 from tq.util.warn_once import OnceLogger
 from tq.verdicts import Stopped
 lazy from tq.attempt.interrupt import interrupt, release_leaked_locks

@@ -30,7 +30,7 @@ from tq.serialization.nested_values import children_of
 from tq.serialization.pydantic_models import is_model
 from tq.serialization.roundtrip import field_names
 from tq.serialization.set_order import SetOrder, order_sets, ordering_sets
-from tq.util.credential_fields import has_credential
+from tq.util.credentials import has_credential
 from tq.util.running_task import unrecorded_clock
 from tq.util.warn_once import OnceLogger
 lazy from tq.durable.replay.step_log import StepLog

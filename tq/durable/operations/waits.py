@@ -47,7 +47,7 @@ from tq.errors import BrokerUnavailable, NotFound, TqError, WaitTimeout
 from tq.model import step_record
 from tq.model.enums import PART_HISTORY, PART_RESULT
 from tq.util.event_loop import current_loop_library
-from tq.util.seconds import Seconds
+from tq.util.units import Seconds
 
 POLL_MS_MIN: Final = 25
 POLL_MS_MAX: Final = 1_000

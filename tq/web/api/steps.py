@@ -15,7 +15,7 @@ from tq.client.operations.steps import StepInfo, StepPager
 from tq.client.task_records import RunningStep
 from tq.errors import NotFound
 from tq.model.enums import PART_RESULT
-from tq.util.time_format import format_rough_duration
+from tq.util.units import format_rough_duration
 from tq.web.api.operations import endpoint, get_created_status
 from tq.web.api.schemas import String
 from tq.web.api.tasks import Cursor, Id, State, decode_cursor, encode_cursor, translate_cursor_errors

@@ -10,7 +10,7 @@ from typing import Final
 import attrs
 
 from tq.client.models import History, Timings
-from tq.util.time_format import format_rough_duration
+from tq.util.units import format_rough_duration
 from tq.web.svg.event_markers import EventMarker, build_markers
 
 WIDTH: Final = 1_000

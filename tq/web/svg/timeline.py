@@ -9,7 +9,7 @@ from typing import Final, Literal
 import attrs
 
 from tq.client.models import TaskInfo
-from tq.util.time_format import format_rough_duration
+from tq.util.units import format_rough_duration
 from tq.web.svg.charts import WIDTH
 
 ROWS_MAX: Final = 50

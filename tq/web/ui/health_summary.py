@@ -12,7 +12,7 @@ from tq.client.models import History, QueueInfo
 from tq.diagnosis.findings import Problem
 from tq.diagnosis.nodes import is_embedded_queue
 from tq.util.quantities import pluralize
-from tq.util.time_format import format_rough_duration
+from tq.util.units import format_rough_duration
 from tq.web.overview import Overview
 from tq.web.svg.charts import Line, build_sparkline, trim_history
 

@@ -7,7 +7,7 @@ from tq.model.manifest import Manifest
 from tq.model.task_spec import parse
 from tq.protocol import messages as m
 from tq.util.shell_quote import command
-from tq.util.time_format import format_rough_duration
+from tq.util.units import format_rough_duration
 
 SHORT_RETENTION_EVENT: Final = "result_ttl is longer than the queue keeps finished tasks"
 

@@ -4,7 +4,7 @@ import subprocess
 from pathlib import Path
 
 from tests.integration.cluster.processes import Broker
-from tq.bench.processes import TQ_COMMAND
+from tq.devserver.processes import TQ_COMMAND
 
 
 def test_full_disk_is_reported_in_one_line(shared_broker: Broker) -> None:

@@ -27,9 +27,9 @@ from tests.integration.cluster.processes import (
     tq_within,
 )
 from tq import Client, TaskSpec
-from tq.bench.processes import TQ_COMMAND
 from tq.cli.base import CONNECT_TIMEOUT_S
 from tq.client.specs import Retry
+from tq.devserver.processes import TQ_COMMAND
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ import pytest
 
 from tests.integration.cluster.processes import Sandbox, eventually, find_free_ports, tq
 from tq import Client, Retry
-from tq.bench.processes import TQ_COMMAND
+from tq.devserver.processes import TQ_COMMAND
 
 TASKS = """
 from tq import App

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.integration.cluster.processes import SHORT_LEASES, tq_within
-from tq.bench.processes import TQ_COMMAND
 from tq.cli.commands import tasks
+from tq.devserver.processes import TQ_COMMAND
 
 
 def executable(name):

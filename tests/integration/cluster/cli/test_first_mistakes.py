@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from tests.integration.cluster.processes import Process, eventually, find_free_ports
-from tq.bench.processes import TQ_COMMAND
+from tq.devserver.processes import TQ_COMMAND
 
 TASKS = """
 from tq import App, Retry

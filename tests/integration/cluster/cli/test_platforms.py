@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from tests.integration.cluster.processes import Sandbox, eventually, find_free_ports
-from tq.bench.processes import TQ_COMMAND
+from tq.devserver.processes import TQ_COMMAND
 
 DISGUISE = Path(__file__).parents[3] / "support" / "disguise"
 TASKS = """

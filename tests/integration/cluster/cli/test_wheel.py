@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.archives import unpack_all
-from tq.bench.processes import find_free_ports
+from tq.devserver.ports import find_free_ports
 from tq.revision import revision
 
 ROOT = Path(__file__).parents[4]

@@ -3,7 +3,7 @@
 import json
 import sys
 
-from tq.bench.processes import Sandbox
+from tq.devserver.processes import Sandbox
 
 WAIT_S = 120
 PROGRAM = """

@@ -12,8 +12,8 @@ from tests.integration.cluster.embedded.queues import GUIDE_FILES, WAIT_S, run_s
 from tests.support.outbox import begin_outbox
 from tq import App, Snooze
 from tq.app.embedded import problems as problem_watch
-from tq.bench.processes import TQ_COMMAND
 from tq.contrib.outbox import create_tables
+from tq.devserver.processes import TQ_COMMAND
 
 # For each way to die: whether the worker sees the death, and therefore warns about it immediately.
 DEATHS = {

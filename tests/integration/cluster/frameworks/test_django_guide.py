@@ -18,7 +18,7 @@ from tests.support.example_warnings import check_log
 from tests.support.postgresql import postgresql
 from tests.support.programs import program
 from tq import Client
-from tq.bench.processes import start_all
+from tq.devserver.processes import start_all
 
 WAIT_S = 120
 

@@ -11,7 +11,7 @@ import pytest
 from tests.integration.cluster.processes import ROOT, Sandbox, eventually
 from tests.support.example_warnings import check_log
 from tests.support.postgresql import postgresql
-from tq.bench.processes import find_free_ports
+from tq.devserver.ports import find_free_ports
 
 EXAMPLE = ROOT / "docs" / "examples" / "shop"
 WAIT_S = 90

@@ -8,7 +8,7 @@ import pytest
 
 from tests.integration.cluster.pages import Reader, blocks, commands
 from tests.integration.cluster.processes import ROOT, Process, Sandbox, eventually
-from tq.bench.processes import TQ_COMMAND
+from tq.devserver.processes import TQ_COMMAND
 
 PAGE = ROOT / "README.md"
 ACTIVATE = "$ . .venv/bin/activate\n"

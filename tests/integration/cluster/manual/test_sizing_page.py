@@ -3,7 +3,7 @@
 from tests.integration.cluster.pages import FILE_NAME, blocks
 from tests.integration.cluster.processes import ROOT, eventually
 from tq import App, Client
-from tq.bench.processes import TQ_COMMAND
+from tq.devserver.processes import TQ_COMMAND
 
 
 def test_each_app_uses_its_own_cluster_and_survives_an_outage_of_the_other(sandbox):

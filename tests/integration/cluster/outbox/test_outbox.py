@@ -27,10 +27,10 @@ from tests.support.outbox import begin_outbox
 from tests.support.postgresql import Server, postgresql
 from tq import App, Client, InvalidState, PermissionDenied
 from tq.auth import api_keys
-from tq.bench.processes import TQ_COMMAND, Process
 from tq.contrib.outbox import Relay, create_tables, outbox
 from tq.contrib.outbox import admin as outbox_admin
 from tq.contrib.outbox.tables import open_database
+from tq.devserver.processes import TQ_COMMAND, Process
 from tq.system import RealRandom
 
 app = App()

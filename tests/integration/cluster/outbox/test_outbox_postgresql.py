@@ -21,10 +21,10 @@ from tests.integration.cluster.processes import ROOT, Broker, Sandbox, eventuall
 from tests.support.outbox import begin_outbox
 from tests.support.postgresql import Server, pgbouncer, postgresql
 from tq import AsyncClient, Client
-from tq.bench.processes import Process
 from tq.contrib.outbox import Relay, create_tables, outbox
 from tq.contrib.outbox.relay_lease import Lease
 from tq.contrib.outbox.tables import open_database
+from tq.devserver.processes import Process
 from tq.testing import memory_broker
 
 SETTINGS = """

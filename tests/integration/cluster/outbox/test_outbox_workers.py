@@ -19,8 +19,9 @@ from tests.integration.cluster.processes import ROOT, Broker, Sandbox, eventuall
 from tests.support.outbox import begin_outbox
 from tests.support.postgresql import postgresql
 from tq import App, Client
-from tq.bench.processes import TQ_COMMAND, find_free_ports
 from tq.contrib.outbox import Relay, create_tables, diagnosis
+from tq.devserver.ports import find_free_ports
+from tq.devserver.processes import TQ_COMMAND
 
 TASKS = """
 import multiprocessing, os

@@ -14,8 +14,8 @@ from tests.integration.cluster.http import WebServer
 from tests.integration.cluster.processes import Sandbox, eventually, find_free_ports, tq_within
 from tests.support.certificates import Signer
 from tq import Client
-from tq.bench.processes import TQ_COMMAND
 from tq.contrib.outbox import create_tables
+from tq.devserver.processes import TQ_COMMAND
 from tq.errors import ConfigError, TqError, Unauthenticated
 from tq.net.tls import ClientTls
 

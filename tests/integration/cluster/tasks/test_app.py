@@ -25,8 +25,8 @@ from tq import (
     WaitTimeout,
     as_completed,
 )
-from tq.bench.processes import TQ_COMMAND, Sandbox
 from tq.client.sync_client import Client
+from tq.devserver.processes import TQ_COMMAND, Sandbox
 
 MODULE = "tests.integration.cluster.tasks.app_tasks"
 ROOT = Path(__file__).parents[4]

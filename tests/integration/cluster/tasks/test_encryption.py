@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.integration.cluster.pages import blocks
 from tests.integration.cluster.processes import ROOT, eventually
 from tq import Client
-from tq.bench.processes import TQ_COMMAND
+from tq.devserver.processes import TQ_COMMAND
 
 APP = Path(__file__).with_name("encrypted_app.py")
 WAIT_S = 60

@@ -19,7 +19,7 @@ from tests.integration.cluster.tasks.map_job import FIRST_ROUND, FREE, SLOTS, TE
 from tests.integration.upgrade import released
 from tests.support.example_warnings import check_log
 from tq import Client
-from tq.bench.processes import TQ_COMMAND
+from tq.devserver.processes import TQ_COMMAND
 
 JOB = [sys.executable, "-m", "map_job"]
 

@@ -13,8 +13,8 @@ from tests.integration.cluster.tasks import log_tasks as tasks
 from tests.integration.cluster.tasks.failover import Cluster
 from tests.support.embedded_host import create_worker
 from tq import App, Client, NotFound
-from tq.bench.processes import Sandbox
 from tq.contrib.web import WebUI
+from tq.devserver.processes import Sandbox
 from tq.web import brief_connections
 
 MODULE = tasks.__name__

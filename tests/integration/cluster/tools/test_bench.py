@@ -13,7 +13,7 @@ import pytest
 from tests.tools.bench import ROOT, flow_control, many_tenants
 from tests.tools.bench import scenarios as internal_scenarios
 from tq.bench import capacity, failover, scenarios, steady_state
-from tq.bench.processes import TQ_COMMAND
+from tq.devserver.processes import TQ_COMMAND
 
 TINY = attrs.evolve(scenarios.QUICK, samples=5, drain_tasks=300)
 

@@ -8,8 +8,8 @@ import pytest
 
 from tests.tools.torture.final_state import digest_at_newest_index
 from tq import Client
-from tq.bench.processes import Sandbox
 from tq.broker.offline.read_tasks import lock_data_dir
+from tq.devserver.processes import Sandbox
 from tq.store.lmdb_store import LmdbStore
 from tq.store.store import STORE_DIRECTORY
 from tq.store.tables import Table

@@ -15,7 +15,7 @@ from tests.tools.mutants.catalog import MIXED_RESULTS
 from tests.tools.mutants.plant import planted
 from tests.tools.mutants.suites import sources
 from tests.tools.torture.run import Report, torture
-from tq.bench.processes import Sandbox
+from tq.devserver.processes import Sandbox
 
 SECONDS = float(os.environ.get("TQ_TORTURE_SECONDS", "28"))
 """The duration of one round of every fault. A single broker has half as many faults."""

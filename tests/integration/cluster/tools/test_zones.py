@@ -8,7 +8,7 @@ from tests.support.fault_injection.machine import Delays, skip_reason
 from tests.tools.peers.common import tq
 from tests.tools.peers.zones import Counters, Zones, verify_delays
 from tq import Client
-from tq.bench.processes import ProcessFailed, Sandbox
+from tq.devserver.processes import ProcessFailed, Sandbox
 
 NOTHING = Counters(Delays(0, 0), Delays(0, 0))
 

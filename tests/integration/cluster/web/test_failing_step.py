@@ -4,7 +4,7 @@ import urllib.request
 
 from tests.integration.cluster.processes import Sandbox, eventually
 from tq import Client
-from tq.bench.processes import find_free_ports
+from tq.devserver.ports import find_free_ports
 
 TASKS = """
 from tq import App, Retry, step

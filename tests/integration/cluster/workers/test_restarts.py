@@ -11,7 +11,7 @@ import pytest
 from tests.integration.cluster.processes import Broker, Sandbox, eventually
 from tests.integration.cluster.workers.restart_rig import WAIT_S, RestartRig, as_pid_1, is_running
 from tq import Client
-from tq.bench.processes import find_free_ports
+from tq.devserver.ports import find_free_ports
 
 MEMORY_LIMIT = ("--max-memory-mb", "150")
 LEAK = str(150 << 20)

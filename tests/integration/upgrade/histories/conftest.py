@@ -9,7 +9,7 @@ from tests.integration.cluster.processes import Sandbox
 from tests.integration.upgrade.histories.record import DIRECTORIES
 from tests.integration.upgrade.histories.site import SETTINGS, WAIT_S, Site, resume_broker
 from tq import Client
-from tq.bench.processes import Settings
+from tq.devserver.processes import Settings
 
 
 @pytest.fixture

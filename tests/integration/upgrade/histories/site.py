@@ -11,7 +11,7 @@ import pytest
 
 from tests.integration.cluster.processes import Broker, Process, Sandbox, eventually
 from tests.support.archives import unpack_all
-from tq.bench.processes import Settings
+from tq.devserver.processes import Settings
 from tq.system import RealClock
 
 ARCHIVES = Path(__file__).with_name("archives")

@@ -17,8 +17,8 @@ from tests.tools.peers.common import ROOT, Runs, tq
 from tests.tools.peers.tasks import BIN, TQ_WORKER, stop
 from tests.tools.peers.tuning import format_tunings, tune
 from tests.tools.performance.common import describe_run_briefly
-from tq.bench.processes import READY_SECONDS_MAX, Sandbox
 from tq.bench.submitters import Caller
+from tq.devserver.processes import READY_SECONDS_MAX, Sandbox
 
 NODES = 3
 PACKAGE = "tests.tools.peers.backlog"

@@ -23,8 +23,8 @@ from tests.tools.peers.common import ROOT, Runs, tq
 from tests.tools.peers.coroutines import TRANSACTION
 from tests.tools.peers.tuning import format_tunings, tune
 from tests.tools.performance.common import describe_run_briefly
-from tq.bench.processes import TQ_COMMAND, Process, Sandbox
 from tq.contrib.outbox import create_tables
+from tq.devserver.processes import TQ_COMMAND, Process, Sandbox
 
 SECONDS = 2.0
 SLOT_COUNTS = (8, 32, 128)

@@ -27,7 +27,7 @@ from tests.tools.peers.embedded import STEPS
 from tests.tools.peers.embedded.service import Service, run_service
 from tests.tools.performance.common import describe_run
 from tq.bench.measurements import get_percentile
-from tq.bench.processes import Sandbox
+from tq.devserver.processes import Sandbox
 
 FEW_SLOTS, MANY_SLOTS = 4, 32
 IDLE_SECONDS = 1.0

@@ -10,7 +10,8 @@ from typing import Any
 
 import psutil
 
-from tq.bench.processes import Process, ProcessFailed, Sandbox, find_free_ports, pause_while_alive
+from tq.devserver.ports import find_free_ports
+from tq.devserver.processes import Process, ProcessFailed, Sandbox, pause_while_alive
 
 TIMEOUT_SECONDS = 90.0
 

@@ -23,7 +23,7 @@ from tests.tools.peers.common import ROOT, Runs, tq
 from tests.tools.peers.steps import FUNCTIONS, restate
 from tests.tools.peers.tuning import format_tunings, tune
 from tests.tools.performance.common import describe_run_briefly
-from tq.bench.processes import TQ_COMMAND, Process, Sandbox
+from tq.devserver.processes import TQ_COMMAND, Process, Sandbox
 
 STEPS = 5
 SIZES = (4, 16, FUNCTIONS)

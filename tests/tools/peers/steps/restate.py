@@ -7,7 +7,8 @@ import sys
 import time
 from pathlib import Path
 
-from tq.bench.processes import ProcessFailed, Sandbox, find_free_ports, pause_while_alive
+from tq.devserver.ports import find_free_ports
+from tq.devserver.processes import ProcessFailed, Sandbox, pause_while_alive
 
 PROGRAM = Path(sys.prefix) / "npm/node_modules/@restatedev/restate-server-linux-x64/bin/restate-server"
 READY_SECONDS_MAX = 60.0

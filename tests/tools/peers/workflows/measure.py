@@ -15,7 +15,7 @@ from tests.tools.peers.tasks import BIN, CELERY_SETTINGS, TQ_SETTINGS, Peer, red
 from tests.tools.peers.tuning import format_tunings, tune
 from tests.tools.peers.workflows import CHAIN_COUNT, CHAIN_LENGTH, GROUP_SIZE
 from tests.tools.performance.common import describe_run_briefly
-from tq.bench.processes import TQ_COMMAND, Sandbox
+from tq.devserver.processes import TQ_COMMAND, Sandbox
 
 PACKAGE = "tests.tools.peers.workflows"
 CELERY_WORKER = [str(BIN / "celery"), "-A", f"{PACKAGE}.on_celery", "worker", "-l", "ERROR"]

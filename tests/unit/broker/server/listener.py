@@ -11,11 +11,11 @@ import trio.testing
 
 from tests.unit.broker.rig import CONFIG, BrokerRig
 from tq import config
-from tq.bench.processes import find_free_ports
 from tq.broker.server import listen
 from tq.broker.server.addresses import open_listeners
 from tq.broker.server.connection_limits import ConnectionLimits
 from tq.broker.server.tls import ClientTls
+from tq.devserver.ports import find_free_ports
 from tq.errors import from_wire
 from tq.protocol import messages as m
 from tq.protocol.connection import NEED_DATA, ClientConnection, ConnectionClosed

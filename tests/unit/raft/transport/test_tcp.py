@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from tq import limits
-from tq.bench.processes import find_free_ports
+from tq.devserver.ports import find_free_ports
 from tq.raft.transport import stream, tcp
 from tq.raft.transport.frames import BYE, CHANNEL_FORWARD, CHANNEL_RAFT, WHOLE, MessageReader
 from tq.raft.transport.handshake import Handshake, Side

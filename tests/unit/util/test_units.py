@@ -4,7 +4,7 @@ import pytest
 
 from tq.limits import TIME_MS_MAX
 from tq.model.cron import format_local_time
-from tq.util.time_format import format_timestamp
+from tq.util.units import format_timestamp
 
 FAR = [datetime.max.replace(tzinfo=UTC).timestamp(), TIME_MS_MAX / 1000]
 

@@ -5,21 +5,17 @@ directory with the processes that run in it. Leaving its ``with`` block kills th
 ``keep`` was called. Each process has its own process group, so its children are killed too.
 """
 
-import atexit
-import errno
 import http.client
 import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
 import threading
 import time
 import uuid
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -29,15 +25,13 @@ from typing import IO, Any, Self
 import psutil
 
 from tq import portability
-from tq.bench.environment import without_deployment
-from tq.system import RealRandom
+from tq.devserver.environment import without_deployment
+from tq.devserver.ports import find_free_ports
 
 TQ_COMMAND = [sys.executable, "-c", "import sys; from tq.cli.main import main; sys.exit(main())"]
 READY_SECONDS_MAX = 30.0
 EXIT_SECONDS_MAX = 20.0
 POLL_SECONDS = 0.02
-PORTS = range(10_000, 32_768)
-RESERVED_MAX = 100
 
 Settings = Mapping[str, Mapping[str, Any]]
 
@@ -338,54 +332,6 @@ def interrupt_on_sigterm() -> None:
         raise KeyboardInterrupt
 
     signal.signal(signal.SIGTERM, interrupt)
-
-
-def find_free_ports(count: int) -> list[int]:
-    """Return ``count`` distinct loopback ports that are currently free.
-
-    The ports lie below the kernel's ephemeral range. Otherwise, an outgoing connection could take a port before the
-    intended server listens on it. The most recently returned ports stay reserved, so that concurrent callers get
-    different ports.
-    """
-    random = RealRandom()
-    ports: list[int] = []
-    while len(ports) < count:
-        port = PORTS[random.below(len(PORTS))]
-        if _reserve(port):
-            ports.append(port)
-    return ports
-
-
-_reserved: deque[socket.socket] = deque()
-
-
-@atexit.register
-def _release_ports() -> None:
-    while _reserved:
-        _reserved.popleft().close()
-
-
-def _reserve(port: int) -> bool:
-    """Reserve a port and return whether it was free. A server that uses SO_REUSEADDR can still listen on it.
-
-    The reservation is a socket that is bound but not listening. Only the last ``RESERVED_MAX`` are kept.
-    """
-    holder = socket.socket()
-    try:
-        holder.bind(("127.0.0.1", port))
-    except OSError as error:
-        holder.close()
-        if error.errno != errno.EADDRINUSE:
-            raise
-        return False
-    if not portability.IS_LINUX:  # Elsewhere, the reservation would keep the server from listening.
-        holder.close()
-        return True
-    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    _reserved.append(holder)
-    if len(_reserved) > RESERVED_MAX:
-        _reserved.popleft().close()
-    return True
 
 
 def start_all(brokers: Sequence[Broker], timeout: float = READY_SECONDS_MAX) -> None:

@@ -32,9 +32,9 @@ from tq.app.import_paths import CopiedByReference, find_import_path, qualified_n
 from tq.app.task import BoundTask, Task
 from tq.calls.arguments import Parameters, check_positional, is_wrapped
 from tq.client.ids import TaskId
-from tq.contrib.celery_canvas import Signature, build_starmap, chain, chord, chunks, group
-from tq.contrib.celery_emulation import CeleryEmulation, NotHere, suggest_alternative
-from tq.contrib.celery_options import (
+from tq.contrib.celery.canvas import Signature, build_starmap, chain, chord, chunks, group
+from tq.contrib.celery.emulation import CeleryEmulation, NotHere, suggest_alternative
+from tq.contrib.celery.options import (
     BACKOFF_MAX_DEFAULT,
     JITTER_FRACTION,
     RETRIES_DEFAULT,
@@ -44,8 +44,8 @@ from tq.contrib.celery_options import (
     translate_submit_options,
     translate_task_options,
 )
+from tq.contrib.celery.results import FAILURE, PENDING, RETRY, REVOKED, STARTED, SUCCESS, AsyncResult
 from tq.contrib.celery_priorities import PRIORITY_STEP
-from tq.contrib.celery_results import FAILURE, PENDING, RETRY, REVOKED, STARTED, SUCCESS, AsyncResult
 from tq.errors import ConfigError, NotFound, NotInHandler, Unsupported
 from tq.protocol.addresses import mask_brokers
 from tq.serialization.annotations import signature_of

@@ -1,4 +1,4 @@
-"""Recognizes and masks the HTTP headers that carry credentials.
+"""Recognizes credentials in JSON data and in HTTP headers, and masks the headers.
 
 Applications branch on the text of errors, so prose such as "authorization: declined" must stay as it is. A header is
 masked only if it is quoted as in a dict, or if its name or value could not be prose. Likewise, the lowercase keys
@@ -7,7 +7,10 @@ Outside headers, a message such as "This field is required." is not masked under
 """
 
 import re
-from typing import Final
+from itertools import starmap
+from typing import Any, Final
+
+from tq.util.redact import mask_secrets
 
 MASK: Final = "***"
 _KEY_NAME: Final = (
@@ -80,3 +83,39 @@ def _may_have_header(lowered: str) -> bool:
     if "'http_" in lowered or '"http_' in lowered:
         return True
     return any(ending + mark in lowered for ending in _NAME_ENDINGS if ending in lowered for mark in ":'\"\\")
+
+
+_WORD_BOUNDARY: Final = re.compile(r"_|(?<=[a-z])(?=[A-Z])")
+_PASSWORD_WORDS: Final = ("password", "passwd", "pwd", "passphrase", "secret", "credential", "auth")
+_AMBIGUOUS_WORDS: Final = ("key", "token")  # As in `sort_key` and `stop_token`.
+_URL_PASSWORD: Final = re.compile(r"://[^\s:/@]*:[^\s/@]+@")
+_PARAMETER: Final = re.compile(r"(?<![\w-])([\w-]{1,40})=([^\s&;]+)")  # As in a URL or a connection string.
+
+
+def has_credential(name: str, value: Any) -> bool:
+    """Return whether a value or any part of it looks like a credential, by its name or by its content."""
+    pending = [(name, value)]
+    for name, value in pending:
+        if isinstance(value, dict):
+            pending += value.items()
+        elif isinstance(value, list):
+            pending += [(name, item) for item in value]
+            if len(value) == 2 and is_credential_header(value[0]):
+                pending.append((value[0], value[1]))
+        elif isinstance(value, str) and value:
+            named = [(name, value), *_PARAMETER.findall(value)]
+            if _contains_credential(value) or any(starmap(_is_named_credential, named)):
+                return True
+    return False
+
+
+def _is_named_credential(name: str, text: str) -> bool:
+    header = _WORD_BOUNDARY.sub("-", name).lower()
+    last_word = header.rpartition("-")[2].removesuffix("s")
+    if last_word in _PASSWORD_WORDS or is_credential_header(f"x-{header}"):
+        return True
+    return last_word in _AMBIGUOUS_WORDS and _contains_credential(f"api-key: {text}")
+
+
+def _contains_credential(text: str) -> bool:
+    return mask_secrets(mask_headers(text)) != text or _URL_PASSWORD.search(text) is not None

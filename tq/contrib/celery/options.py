@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from tq.client.specs import Retry
-from tq.contrib.celery_emulation import suggest_alternative
+from tq.contrib.celery.emulation import suggest_alternative
 from tq.contrib.celery_priorities import PRIORITY_BASE
 from tq.errors import (
     Unsupported,

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tq.bench import processes
-from tq.bench.processes import Process, ProcessFailed, Sandbox, defer_signals, find_free_ports, render_toml
+from tq.devserver.ports import find_free_ports
+from tq.devserver.processes import Process, ProcessFailed, Sandbox, defer_signals, render_toml
 
 WAIT = [sys.executable, "-c", "import sys; print('up', flush=True); sys.stdin.read() or __import__('signal').pause()"]
 
@@ -29,7 +29,7 @@ def test_free_ports_are_distinct() -> None:
 def test_free_ports_skip_a_port_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        monkeypatch.setattr(processes, "PORTS", range(port - 5, port + 6))
+        monkeypatch.setattr("tq.devserver.ports.PORTS", range(port - 5, port + 6))
         assert port not in find_free_ports(1)
 
 
@@ -124,7 +124,7 @@ def test_interrupt_during_a_start_is_deferred() -> None:
 def test_sigterm_cleans_up_the_sandbox() -> None:
     code = (
         "import os, signal\n"
-        "from tq.bench.processes import Sandbox, interrupt_on_sigterm\n"
+        "from tq.devserver.processes import Sandbox, interrupt_on_sigterm\n"
         "interrupt_on_sigterm()\n"
         "try:\n"
         "    with Sandbox() as sandbox:\n"

@@ -5,8 +5,8 @@ from pathlib import Path
 import attrs
 import pytest
 
-from tq.bench.processes import Broker
 from tq.config.loading import PATH_SETTINGS, SECTIONS, load
+from tq.devserver.processes import Broker
 
 ADDRESS_SETTINGS = [
     f"{section}.{field.name}"

@@ -10,8 +10,8 @@ from tq.app.workflows.handles import GroupHandle
 from tq.client.ids import to_bytes
 from tq.client.models import Submitted, TaskInfo
 from tq.client.sync_client import Client
-from tq.contrib.celery_emulation import CeleryEmulation
-from tq.contrib.celery_errors import convert_error
+from tq.contrib.celery.emulation import CeleryEmulation
+from tq.contrib.celery.errors import convert_error
 from tq.errors import (
     NotFound,
     RemoteError,

@@ -20,10 +20,10 @@ from typing import Any, Protocol, cast
 from tq.app.task import BoundTask
 from tq.app.workflows.workflow import Workflow, build_group
 from tq.calls.arguments import check_positional, snapshot
-from tq.contrib.celery_emulation import CeleryEmulation
-from tq.contrib.celery_options import translate_submit_options
-from tq.contrib.celery_results import AsyncResult, EmptyGroupResult, wrap_handle
-from tq.contrib.celery_results import GroupResult as GroupResult
+from tq.contrib.celery.emulation import CeleryEmulation
+from tq.contrib.celery.options import translate_submit_options
+from tq.contrib.celery.results import AsyncResult, EmptyGroupResult, wrap_handle
+from tq.contrib.celery.results import GroupResult as GroupResult
 from tq.errors import InvalidRequest, Unsupported
 lazy from tq.app.app import App
 
