@@ -17,7 +17,7 @@ from tq.client.unknown_outcome import LEADER_READS, _list_task_ids
 from tq.protocol import messages as m
 from tq.protocol.messages.base import ANY_NODE, LEADER
 from tq.testing.history import HistoryRecorder
-from tq.testing.started_tasks import find_started_tasks
+from tq.testing.in_memory import find_started_tasks
 
 REQUESTS = [value for value in vars(m).values() if isinstance(value, type) and m.Request in value.__mro__[1:]]
 TASK_WRITES = "SubmitTask UpdateTask CancelTask RetryTasks PurgeTasks RunAgain Signal Settle Resolve BeginJob"

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import attrs
 
-from tq import limits
-from tq.bench import capacity, failover, feature_costs, host_info, steady_state
+from tq import Client, limits
+from tq.bench import capacity, feature_costs, host_info, steady_state
 from tq.bench.app_tasks import call
 from tq.bench.measurements import Measurement, summarize_latencies
 from tq.bench.tasks import MILLISECOND, NOOP, NOOP_THREAD, UNHANDLED
 from tq.bench.testbed import BenchCluster, LoadResult
 from tq.bench.tls_testbed import TlsBenchCluster, can_make_certificates
-from tq.devserver.processes import Process
+from tq.devserver.processes import Broker, Process, ProcessFailed
 
 WORKERS = 2
 SLOTS = 500
@@ -400,7 +400,7 @@ def measure_failover(scale: Scale) -> Iterator[Measurement]:
         yield Measurement("S7", label, None, "ms", None, "lower", "requires a cluster: run `tq bench --nodes 3 S7`")
         return
     for profile in ("default", "fast"):
-        times = sorted(failover.measure_failovers_ms(scale.nodes, profile, scale.kills))
+        times = sorted(measure_failovers_ms(scale.nodes, profile, scale.kills))
         note = " ".join(f"{time_ms:.0f}" for time_ms in times)
         yield Measurement(
             "S7",
@@ -596,3 +596,53 @@ SCENARIOS: dict[str, Scenario] = {
     "idle": measure_idle,
     "capacity": measure_capacity,
 }
+
+
+# ---- Failover ----
+# Measures how long a cluster under load accepts no tasks after its leader is killed.
+
+WARMUP_SECONDS = 1.0  # Load runs this long before each kill.
+LAG_MAX = 200  # A node that is at most this many entries behind counts as caught up.
+CAUGHT_UP_SECONDS_MAX = 60.0
+LOAD_SECONDS = 3_600.0  # Longer than the benchmark. The load stops when the cluster is closed.
+
+
+def measure_failovers_ms(nodes: int, profile: str, kills: int) -> Iterator[float]:
+    """Kill the leader ``kills`` times, and yield the time from each kill until the next submission is accepted."""
+    with BenchCluster(nodes, profile) as cluster:
+        cluster.start_workers(WORKERS, SLOTS)
+        # The "feed" load submits batches of empty tasks as fast as the workers finish them.
+        cluster.start_load(cluster.prepare_load("feed", LOAD_SECONDS, batch=FEED_BATCH, type=NOOP))
+        for _ in range(kills):
+            _wait_caught_up(cluster)
+            time.sleep(WARMUP_SECONDS)
+            leader = cluster.wait_for_leader()
+            with Client(cluster.addresses) as client:
+                client.submit(NOOP)  # Connect before the measurement starts.
+                killed_at = time.monotonic()
+                leader.kill()
+                client.submit(NOOP)
+                yield (time.monotonic() - killed_at) * 1e3
+            leader.start_ready()
+
+
+def _wait_caught_up(cluster: BenchCluster) -> None:
+    """Wait until all nodes have caught up, so that the next kill leaves a quorum.
+
+    Raises ``ProcessFailed`` on timeout.
+    """
+    deadline = time.monotonic() + CAUGHT_UP_SECONDS_MAX
+    while time.monotonic() < deadline:
+        nodes = cluster.client.cluster_status()["nodes"]
+        if all(node["reachable"] for node in nodes):
+            lag = max(node["last"] for node in nodes) - min(node["applied"] for node in nodes)
+            if lag <= LAG_MAX and any(node["serving"] for node in nodes):
+                return
+        time.sleep(0.05)
+    raise ProcessFailed(
+        f"a node did not catch up within {CAUGHT_UP_SECONDS_MAX:g} s\n{_collect_log_tails(cluster.brokers)}"
+    )
+
+
+def _collect_log_tails(brokers: list[Broker]) -> str:
+    return "\n".join(broker.tail(10) for broker in brokers)

@@ -33,8 +33,8 @@ from tq.sim.clock import VirtualClock
 from tq.sim.delayed_sync import DelayedSync
 from tq.sim.disk import PowerLoss, SimDisk
 from tq.sim.event_loop import EventLoop
+from tq.sim.host import SyncedEntries
 from tq.sim.random import SeededRandom
-from tq.sim.synced_entries import SyncedEntries
 
 ELECTION_MS = (200, 400)
 HEARTBEAT_MS = 50

@@ -12,7 +12,7 @@ from tq.errors import ConfigError, NotLeader
 from tq.protocol import messages as m
 from tq.sim.cluster import SimCluster
 from tq.sim.disk import SimDisk
-from tq.sim.synced_entries import SyncedEntries
+from tq.sim.host import SyncedEntries
 from tq.store.memory import MemoryStore
 
 

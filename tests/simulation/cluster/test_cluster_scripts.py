@@ -28,8 +28,7 @@ from tq.protocol.peer import LEADER, MOVES, UNUSED_CLAIM_SEQ
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.cluster import LEASES, SimCluster
 from tq.sim.disk import SimDisk
-from tq.sim.host import ELECTION_MS, HEARTBEAT_MS
-from tq.sim.synced_entries import SyncedEntries
+from tq.sim.host import ELECTION_MS, HEARTBEAT_MS, SyncedEntries
 
 FAIL_OVER_MS = 3 * ELECTION_MS[1]
 HOUR_MS = 3_600_000

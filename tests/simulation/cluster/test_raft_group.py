@@ -13,7 +13,7 @@ from tq.raft.log.sync import InlineSync
 from tq.raft.node import Node
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.disk import PowerLoss
-from tq.sim.synced_entries import SyncedEntries
+from tq.sim.host import SyncedEntries
 
 EVERY = 1 if os.environ.get("TQ_LONG") == "1" else 3  # The stride through the disk operations at which power is cut
 

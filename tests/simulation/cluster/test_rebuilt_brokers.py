@@ -17,7 +17,7 @@ from tests.unit.broker.rig import task_id
 from tq.errors import InvalidRequest
 from tq.protocol import messages as m
 from tq.sim.cluster import SimCluster
-from tq.sim.synced_entries import SyncedEntries
+from tq.sim.host import SyncedEntries
 
 
 @pytest.mark.parametrize("is_cut", [False, True], ids=["by log", "by snapshot"])

@@ -7,7 +7,7 @@ from typing import Any
 from tq import limits
 from tq.model.enums import Outcome
 from tq.model.task_spec import Retry, encode, parse
-from tq.statemachine.durable.history_reserve import UNSTORED_HISTORY_ERROR
+from tq.statemachine.durable.step_log import UNSTORED_HISTORY_ERROR
 lazy from tests.simulation.statemachine.model import Model, Task
 
 

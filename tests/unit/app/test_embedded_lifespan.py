@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 import pytest
 from starlette.applications import Starlette
 
-from tq.app.embedded.lifespan import Lifespan
+from tq.app.embedded.embedded import Lifespan
 
 SUPPLIED = ["start", "startup.complete", "stop", "shutdown.complete"]
 

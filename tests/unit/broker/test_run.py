@@ -23,9 +23,8 @@ from tq import config, system
 from tq.auth import api_keys
 from tq.broker import run
 from tq.broker.core.periodic import IDLE_TICK_MS, TICK_MS
-from tq.broker.process import BrokerProcess
+from tq.broker.process import BrokerProcess, tick_loop
 from tq.broker.run import serve
-from tq.broker.server.ticks import tick_loop
 from tq.errors import StorageFailed
 from tq.protocol import messages as m
 from tq.raft.log.recovery import open_journal

@@ -4,7 +4,7 @@ import pytest
 
 from tq.sim.cluster import SimCluster
 from tq.sim.disk import SimDisk
-from tq.sim.synced_entries import SyncedEntries
+from tq.sim.host import SyncedEntries
 
 
 @pytest.mark.parametrize("end_process", [SimCluster.kill, SimCluster.lose_power])

@@ -4,7 +4,7 @@ from tests.unit.raft.rig import content, open_test_journal
 from tq.raft.commit_queue import Entry
 from tq.raft.log.journal import Journal
 from tq.sim.disk import SimDisk
-from tq.sim.synced_entries import SyncedEntries
+from tq.sim.host import SyncedEntries
 
 
 def write(journal: Journal, count: int, term: int = 1) -> None:

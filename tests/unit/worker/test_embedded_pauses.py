@@ -8,7 +8,7 @@ from tq.broker.embedded.lifetime import check_worker_files
 from tq.broker.leader.leases import LeaseTable
 from tq.sim.clock import VirtualClock
 from tq.util.queue_directory import QueueDirectory
-from tq.worker.embedded.presence import Presence
+from tq.worker.embedded.worker import Presence
 
 SESSION, TASK = b"s" * 16, b"t" * 16
 

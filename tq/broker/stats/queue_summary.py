@@ -17,7 +17,6 @@ from sortedcontainers import SortedDict
 
 from tq.broker.replica.replica import Replica
 from tq.broker.stats.blocked_schedules import BlockedSchedules
-from tq.broker.stats.task_findings import TaskFindings
 from tq.model import cbor
 from tq.model.views import BlockedView, QueueView, count_in_state
 from tq.statemachine.apply import StateMachine
@@ -27,6 +26,7 @@ from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.limits.gates import Gates
 from tq.statemachine.views import queries, queue_load
 from tq.statemachine.views.queue_load import count_running_calls
+from tq.statemachine.views.task_findings import Findings, scan_findings
 from tq.store.txn import ReadTxn
 from tq.system import Clock
 
@@ -302,3 +302,32 @@ class BlockedTasks:
         self.limited_queues.discard(queue)
         self._searches.pop(queue, None)
         self._peaks.pop(queue, None)
+
+
+# ---- Task findings ----
+# Repeats the search for unfinished tasks that need an operator, at a pace that limits its share of the CPU.
+
+REST_PER_PAGE_MS: Final = 100
+
+
+class TaskFindings:
+    """A cache of the search's result. A search that fits into one page is always repeated.
+
+    Attributes:
+        by_queue: The latest result, by queue number.
+    """
+
+    def __init__(self) -> None:
+        self.by_queue: Findings = {}
+        self._due_ms = 0
+
+    def refresh(self, txn: ReadTxn, now_ms: int, log_ms: int, workers: Workers) -> Iterator[None]:
+        """Search again if that is due, and yield between pages."""
+        if now_ms < self._due_ms:
+            return
+        findings: Findings = {}
+        self._due_ms = now_ms
+        for _ in scan_findings(txn, log_ms, findings, workers):
+            self._due_ms += REST_PER_PAGE_MS
+            yield
+        self.by_queue = findings

@@ -3,7 +3,7 @@
 The *wait time* lasts from when a task became pending until it was assigned to a worker. The *run time* lasts from then
 until its result was stored. Both describe the task's last run.
 
-When an entry completes tasks, only a bounded sample of their IDs is recorded (``task_sample.py``). Every few seconds,
+When an entry completes tasks, only a bounded sample of their IDs is recorded. Every few seconds,
 the times of those tasks are read from the store and added to histograms, weighted by the number of tasks that each
 represents. A single request therefore pays almost nothing, and a busy type costs no more than a rare one.
 
@@ -13,11 +13,11 @@ Every node measures the same tasks. For each time step, a query uses the node th
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from hashlib import blake2b
 from typing import Final, Literal
 
 import attrs
 
-from tq.broker.stats.task_sample import TaskSample
 from tq.broker.stats.timeseries import DAY, HOUR, TOTAL
 from tq.model.chart_data import ClusterHistory, NodeHistory, RunTimesRow, TimingsRow
 from tq.model.enums import EventKind, State
@@ -315,3 +315,59 @@ def to_pairs(histogram: DurationHistogram) -> list[list[int]]:
 
 def from_pairs(pairs: Iterable[tuple[int, int]]) -> DurationHistogram:
     return Counter(dict(pairs))
+
+
+# ---- Task sample ----
+# A bounded sample of task IDs, in which every task has the same chance of being included.
+
+SAMPLES_MAX: Final = 64
+"""A sample always has fewer IDs than this. The number must be even."""
+
+
+class TaskSample:
+    """One ID out of every ``weight`` consecutive IDs that were added.
+
+    The sample starts with every ID. Whenever it fills up, half of the IDs are dropped and the weight doubles. Keeping
+    only the first IDs would be simpler, but the first tasks of a burst have the shortest waits.
+
+    The choice within each block of ``weight`` IDs is pseudorandom, so that a periodic workload cannot distort the
+    sample. It is derived from the IDs, which keeps simulations reproducible.
+
+    Attributes:
+        ids: The sampled task IDs.
+        weight: The number of tasks that each sampled ID represents.
+    """
+
+    __slots__ = ("_added_count", "_next_position", "ids", "weight")
+
+    def __init__(self) -> None:
+        self.ids: list[bytes] = []
+        # How many tasks each kept ID represents. This doubles whenever the sample is full.
+        self.weight = 1
+        self._added_count = 0
+        self._next_position = 0  # The position, among all added IDs, of the next ID to keep.
+
+    def add(self, ids: Sequence[bytes]) -> None:
+        """Add task IDs, of which the sample keeps one from each block of ``weight`` consecutive IDs.
+
+        The loop jumps from one chosen position to the next, so the other IDs cost nothing.
+        """
+        first_position = self._added_count
+        self._added_count += len(ids)
+        while self._next_position < self._added_count:
+            self.ids.append(ids[self._next_position - first_position])
+            if len(self.ids) == SAMPLES_MAX:
+                self._drop_half()
+            # Choose a pseudorandom position in the next block, so that a periodic workload cannot distort the sample.
+            offset = 0 if self.weight == 1 else _hash(self.ids[-1]) % self.weight
+            self._next_position = len(self.ids) * self.weight + offset
+
+    def _drop_half(self) -> None:
+        """Keep one ID of each adjacent pair, which then represents the tasks of both."""
+        choices = _hash(b"".join(self.ids))  # One bit for each pair.
+        self.ids = [self.ids[2 * pair + (choices >> pair & 1)] for pair in range(SAMPLES_MAX // 2)]
+        self.weight *= 2
+
+
+def _hash(data: bytes) -> int:
+    return int.from_bytes(blake2b(data, digest_size=8).digest())

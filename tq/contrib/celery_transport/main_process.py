@@ -18,23 +18,26 @@ import struct
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NoReturn
 
 import billiard
-from celery import bootsteps, current_task, signals
+from celery import Task, bootsteps, current_task, signals
 from celery._state import _set_task_join_will_block
 from celery.app import trace
+from celery.app.defaults import DEFAULTS
 from celery.apps import worker
 from celery.concurrency.prefork import process_destructor, process_initializer
 from celery.exceptions import WorkerLostError
 from celery.utils.log import ColorFormatter
+from celery.worker.control import Panel
+from kombu.common import Broadcast
+from kombu.utils.imports import symbol_by_name
 
 from tq import portability
 from tq.attempt.forks import SHUTDOWN_SIGNALS
 from tq.contrib.celery_transport import scheduled_runs
-from tq.contrib.celery_transport.ignored_extensions import list_ignored_extensions
 from tq.contrib.celery_transport.ping import PingResponder
 from tq.errors import ConfigError
 from tq.worker.executors import child
@@ -414,3 +417,44 @@ class ForkLoop:
             code = 0
         finally:
             _exit_process(code)
+
+
+# ---- Ignored extensions ----
+# Finds the parts of a Celery app that only Celery's own worker uses, so that `tq worker --celery` can name them.
+
+_SETTINGS: Final = (
+    "worker_autoscaler",
+    "worker_consumer",
+    "worker_direct",
+    "worker_max_memory_per_child",
+    "worker_max_tasks_per_child",
+    "worker_pool",
+    "worker_send_task_events",
+    "worker_state_db",
+    "worker_timer",
+)
+_SIGNALS: Final = ("heartbeat_sent", "task_rejected", "task_unknown", "worker_before_create_process")
+
+
+def list_ignored_extensions(app: Any) -> Iterator[str]:
+    """Yield a description of each ignored extension."""
+    for kind in ("worker", "consumer"):
+        yield from sorted(f"the {kind} bootstep {getattr(step, 'name', step)}" for step in app.steps[kind])
+    for name, task in sorted(app.tasks.items()):
+        for attribute in ("Strategy", "Request"):
+            if symbol_by_name(getattr(task, attribute)) is not symbol_by_name(getattr(Task, attribute)):
+                yield f"the {attribute} of task {name}"
+        if task.rate_limit and not name.startswith("celery."):
+            yield f"the rate_limit of task {name}"
+    for name, command in sorted(Panel.data.items()):
+        if command.__module__ != Panel.__module__:
+            yield f"the remote control command {name}"
+    for queue in app.amqp.queues.values():
+        if isinstance(queue, Broadcast):
+            yield f"the broadcast queue {queue.alias}"
+    for name in _SETTINGS:
+        if app.conf.get(name) != DEFAULTS[name]:
+            yield f"the setting {name}"
+    for name in _SIGNALS:
+        if getattr(signals, name).receivers:
+            yield f"the receivers of the signal {name}"

@@ -4,14 +4,15 @@ import os
 import re
 import sqlite3
 from typing import Final
+from urllib.parse import parse_qsl, unquote
 
 from tq.contrib.outbox.database import Database, use_database
 from tq.contrib.outbox.postgresql import Postgresql
 from tq.contrib.outbox.postgresql_urls import to_libpq_url
 from tq.contrib.outbox.redact_urls import quote_safely, redact_url
 from tq.contrib.outbox.sqlite import Sqlite
-from tq.contrib.outbox.sqlite_urls import find_sqlite_path
 from tq.errors import ConfigError
+from tq.util.warn_once import OnceLogger
 
 __all__ = ["Database", "create_tables", "open_database", "redact_url", "statements"]
 
@@ -109,3 +110,55 @@ def create_tables(url: str) -> None:
             for name, statement in zip(_TABLES, statements(kind), strict=True):
                 if not database.run(exists, name):
                     database.run(statement)
+
+
+# ---- SQLite URLs ----
+# Finds the file of an SQLite URL, which may have SQLAlchemy's parameters and escapes, without importing SQLAlchemy.
+
+_TRUE: Final = frozenset({"true", "yes", "on", "y", "t", "1"})
+_RIVAL_FILES: Final = OnceLogger()
+
+
+def find_sqlite_path(location: str) -> str:
+    """Return the path that the text after ``sqlite:///`` refers to. Raises ConfigError if no relay can use it.
+
+    A file whose name is that very text comes first, because a name can contain "?" and "%". SQLAlchemy decodes percent
+    signs only from version 2.1 on, so an existing file decides that too.
+    """
+    name, *query = re.split(r"\?(?=\w+=|$)", location, maxsplit=1)
+    parameters = dict(parse_qsl("".join(query)))
+    is_uri = parameters.get("uri", "").lower() in _TRUE and unquote(name).startswith("file:")
+    readings = [unquote(name, errors="surrogateescape"), name]
+    if is_uri:
+        readings = [unquote(re.sub(r"^file:(//(localhost)?(?=/))?", "", readings[0]), errors="surrogateescape")]
+    existing = [path for path in dict.fromkeys([location, *readings]) if os.path.isfile(path)]
+    if len(existing) > 1:
+        _RIVAL_FILES.warn(
+            location,
+            "tq: the outbox uses the file %r, although its URL can also mean %r. If your application writes to the "
+            "second file, move the first one away.",
+            *existing[:2],
+        )
+    if location not in existing:
+        _check_usable(readings[0], parameters if is_uri else {})
+    creatable = [path for path in [*readings, location] if os.path.isdir(os.path.dirname(path) or ".")]
+    return (existing or creatable or readings)[0]
+
+
+def _check_usable(path: str, uri_parameters: dict[str, str]) -> None:
+    if path in ("", ":memory:") or uri_parameters.get("mode") == "memory":
+        raise ConfigError(
+            "unsupported database address: the relay cannot reach an SQLite database in memory. Use sqlite:///FILE"
+        )
+    # A relay that locks the file in another way than the application does would corrupt it.
+    unsupported = {
+        "mode": uri_parameters.get("mode") == "ro",
+        "vfs": "vfs" in uri_parameters,
+        **{name: uri_parameters.get(name, "").lower() in _TRUE for name in ("immutable", "nolock")},
+    }
+    for name, is_set in unsupported.items():
+        if is_set:
+            raise ConfigError(
+                f"unsupported database address: the relay must write to the SQLite file with its standard locks, which "
+                f"the parameter `{name}` prevents. Remove it from the URLs of both the relay and the application"
+            )

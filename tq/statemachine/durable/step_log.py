@@ -47,15 +47,16 @@ from tq.model.reports import Rejection, ReportStatus, stale_status
 from tq.model.task_spec import ON_DONE, Spec, parse
 from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.attempts import values
+from tq.statemachine.attempts import history, values
 from tq.statemachine.attempts.default_policy import encode_in_format
 from tq.statemachine.attempts.feature_queues import handover_bits
 from tq.statemachine.commands import StepsAppend
-from tq.statemachine.durable import awaited_children, history_reserve, mailbox, pause_record, references, retried_errors
+from tq.statemachine.durable import awaited_children, mailbox, pause_record, references, retried_errors
 from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
 from tq.statemachine.log_formats import SHORT_ERRORS_FORMAT, START_RECORDS_FORMAT
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.task import Task
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
@@ -221,7 +222,7 @@ def _append_step(
     if number != header.record_count:
         return _ALREADY if number < header.record_count else stale_status(task.state), header
     grown = _add_record(ctx, id, header, record, undo)
-    if not history_reserve.has_room(ctx, task, *grown.counted_size, grown.undo_count):
+    if not has_room(ctx, task, *grown.counted_size, grown.undo_count):
         return Rejection(ReportOutcome.FULL).encode(), header
     kind = record[1:2]  # The parsers check the kind too, but most records need none of them.
     value = None if kind != _NOTE or ctx.format < replay_only.VALUES_FORMAT else value_record.find_write(record)
@@ -297,7 +298,7 @@ def append_ending(ctx: ApplyContext, task: t.Task) -> bool:
 def _append_own(ctx: ApplyContext, task: t.Task, record: bytes, reserves: int) -> bool:
     header = read_header(ctx.txn, task)
     grown = _add_record(ctx, task.id, header, record, None)
-    if not history_reserve.fits(reserves, *grown.counted_size):
+    if not fits(reserves, *grown.counted_size):
         return False
     ctx.txn.put(Table.HISTORY, keys.step_log_row(task.id, header.record_count), keys.pack_u64(ctx.time_ms) + record)
     header = header._replace(record_count=grown.record_count, size_bytes=grown.size_bytes, starts=grown.starts)
@@ -517,3 +518,43 @@ def delete(ctx: ApplyContext, task: t.Task) -> None:
             for number in range(header.record_count)
         ]
     ctx.txn.delete_many(Table.HISTORY, [*row_keys, keys.step_log_head(task.id)])
+
+
+# ---- History reserve ----
+# Gives a full step log more room after a manual retry, and for an unwinding.
+#
+# The fix for a full history is code that continues as new. The interrupted iteration must finish before it reaches that
+# call, and needs more records to do so. Each retry adds a reserve, so that one retry without the fix does no harm.
+
+UNSTORED_HISTORY_ERROR: Final = "tq.worker.steps.writing.MemoryLost"
+"""The type of the error with which a worker fails a task whose history is full. It is never retried automatically."""
+
+
+def has_room(ctx: ApplyContext, task: Task, record_count: int, size_bytes: int, undo_count: int) -> bool:
+    """Return whether the task's step log may grow to this size."""
+    if fits(0, record_count, size_bytes, undo_count):
+        return True
+    if ctx.state_format < replay_only.HISTORY_RESERVE_FORMAT:
+        return False
+    reserves = limits.RESERVES_MAX if task.is_unwinding else _count_reserves(ctx, task)
+    return fits(reserves, record_count, size_bytes, undo_count)
+
+
+def fits(reserves: int, record_count: int, size_bytes: int, undo_count: int = 0) -> bool:
+    return (
+        record_count <= limits.STEP_LOG_ROWS_MAX + reserves * limits.RESERVE_ROWS
+        and size_bytes <= limits.STEP_LOG_BYTES_MAX + reserves * limits.RESERVE_BYTES
+        and undo_count <= limits.UNDOS_MAX + reserves * limits.RESERVE_UNDOS
+    )
+
+
+def _count_reserves(ctx: ApplyContext, task: Task) -> int:
+    """Count the attempts of the current run that have failed because their history could not be stored."""
+    count = 0
+    for row, _size in history.read_rows_lazily(ctx.txn, task, is_reversed=True):
+        if row[history.ROW_KIND] == history.CONTINUED or count == limits.RESERVES_MAX:
+            break
+        if row[history.ROW_KIND] == history.FAILED:
+            error_type, _message, _traceback = row[history.ROW_ERROR]
+            count += error_type == UNSTORED_HISTORY_ERROR
+    return count

@@ -21,7 +21,7 @@ from tq.store.lmdb_store import LmdbStore
 from tq.system import RealClock, RealDisk
 from tq.util.atomic_write import replace, replace_data_file
 from tq.util.queue_directory import QueueDirectory
-from tq.worker.embedded.presence import Presence
+from tq.worker.embedded.worker import Presence
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="acting as other users needs root")
 

@@ -12,7 +12,7 @@ import pytest
 
 from tests.tools.bench import ROOT, flow_control, many_tenants
 from tests.tools.bench import scenarios as internal_scenarios
-from tq.bench import capacity, failover, scenarios, steady_state
+from tq.bench import capacity, scenarios, steady_state
 from tq.devserver.processes import TQ_COMMAND
 
 TINY = attrs.evolve(scenarios.QUICK, samples=5, drain_tasks=300)
@@ -38,7 +38,7 @@ def test_bench_command_prints_one_json_document() -> None:
 
 
 def test_failover_benchmark() -> None:
-    (pause_ms,) = failover.measure_failovers_ms(3, "fast", 1)
+    (pause_ms,) = scenarios.measure_failovers_ms(3, "fast", 1)
     assert 0 < pause_ms < 30_000
 
 

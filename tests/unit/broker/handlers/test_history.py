@@ -7,7 +7,7 @@ import pytest
 from tests.simulation.cluster.three_brokers import Brokers
 from tests.unit.broker.rig import BrokerRig, complete, connect_with_task, fail, task
 from tq.broker.stats import run_times
-from tq.broker.stats.task_sample import SAMPLES_MAX
+from tq.broker.stats.run_times import SAMPLES_MAX
 from tq.broker.stats.timeseries import DAY, HOUR, LEVELS, QUEUES_MAX, TOTAL, TimeSeries, merge_histories
 from tq.client import decode
 from tq.model import cbor

@@ -3,7 +3,7 @@
 import attrs
 
 from tq import App
-from tq.broker.stats.task_findings import REST_PER_PAGE_MS
+from tq.broker.stats.queue_summary import REST_PER_PAGE_MS
 from tq.observability.metrics import _queue_metrics
 from tq.statemachine.views import task_findings
 from tq.testing import memory_broker

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tq.broker.stats.task_sample import SAMPLES_MAX, TaskSample
+from tq.broker.stats.run_times import SAMPLES_MAX, TaskSample
 
 
 def sample_positions(count: int, batch_size: int) -> tuple[list[int], int]:

@@ -2,7 +2,7 @@
 
 from celery import Celery, bootsteps
 
-from tq.contrib.celery_transport.ignored_extensions import list_ignored_extensions
+from tq.contrib.celery_transport.main_process import list_ignored_extensions
 
 
 class Probe(bootsteps.Step): ...

@@ -1,7 +1,7 @@
 import pytest
 from kombu.exceptions import EncodeError
 
-from tq.contrib.celery_transport.properties import check_properties
+from tq.contrib.celery_transport.channel import check_properties
 
 CYCLE = []
 CYCLE.append(CYCLE)
