@@ -3,6 +3,7 @@
 import pytest
 
 from tq.client import decode, models
+from tq.client.decode import preview_arguments
 from tq.client.models import Submitted
 from tq.client.specs import TaskSpec, encode
 from tq.errors import Conflict, NotFound, to_wire
@@ -173,3 +174,19 @@ def test_grant_exposes_the_submitted_task() -> None:
     assert (grant.id, grant.type, grant.payload, grant.queue, grant.priority) == (TEXT, "echo", b"p", "default", 150)
     assert (grant.attempt, grant.crashes, grant.fence, grant.lease) == (2, 1, 4096, 30.0)
     assert (grant.timeout, grant.deadline, grant.headers, grant.tags) == (None, 5.0, {"a": "b"}, ("t",))
+
+
+# ---- Argument preview ----
+# Task lists show a payload as the arguments of a call.
+
+
+@pytest.mark.parametrize(
+    ("payload", "preview"),
+    [
+        (b'{"args": ["ana", 3], "kwargs": {"lang": "en"}}', "'ana', 3, lang='en'"),
+        (b'{"args": [1], "kwargs": {}, "n": 2}', "args=[1], kwargs={}, n=2"),
+        (b'{"args": "-v", "kwargs": {}}', "args='-v', kwargs={}"),
+    ],
+)
+def test_only_a_django_payload_is_unwrapped(payload, preview):
+    assert preview_arguments(payload) == preview

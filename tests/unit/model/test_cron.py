@@ -8,7 +8,7 @@ import pytest
 
 from tq.errors import InvalidRequest
 from tq.limits import DAY_MS, HOUR_MS, MINUTE_MS, TIME_MS_MAX
-from tq.model.cron import describe_mistake, format_local_time, get_timetable
+from tq.model.cron import Timetable, describe_mistake, format_local_time, get_timetable
 
 
 def ms(*moment: int) -> int:
@@ -203,3 +203,41 @@ def test_zone_is_suggested_only_for_a_misspelling(typed: str, meant: str | None)
     with pytest.raises(InvalidRequest) as raised:
         get_timetable("@daily", typed)
     assert raised.value.message.partition("Did you mean ")[2] == (f"{meant!r}?" if meant else "")
+
+
+# ---- Cron zones ----
+# Which schedules have the same run times in every time zone.
+
+BEFORE_CLOCK_CHANGE_MS = int(datetime(2027, 10, 30, 12, tzinfo=UTC).timestamp()) * 1000
+SAME = [
+    "* * * * *",
+    "*/3 * * * *",
+    "*/15 * * * *",
+    "7,22,37,52 * * * *",
+    "2-59/5 */1 * * *",
+    "*/10 * * * * *",
+    "* 0-23 1-31 1-12 0-6",
+    "* * * * 1-7",
+    "@every 7h",
+]
+DIFFERENT = [
+    "*/2 * * * *",
+    "*/10 * * * *",
+    "*/30 * * * *",
+    "@hourly",
+    "* 0 * * * *",
+    "* */2 * * *",
+    "* * 1-30 * *",
+    "* * L * *",
+    "* * * 1-10 *",
+    "* * * * 1-5",
+    "0-59 0-23 * * *",
+]
+
+
+@pytest.mark.parametrize("expression", SAME + DIFFERENT)
+def test_only_a_schedule_with_equal_run_times_is_the_same_in_every_zone(expression):
+    moments = range(BEFORE_CLOCK_CHANGE_MS, BEFORE_CLOCK_CHANGE_MS + 48 * 3_600_000, 29 * 60_000)
+    zones = "UTC", "Europe/Berlin", "Asia/Kolkata", "Asia/Kathmandu"
+    run_times = {tuple(map(Timetable(expression, zone).next_after, moments)) for zone in zones}
+    assert Timetable(expression, "UTC").is_same_in_every_zone == (len(run_times) == 1) == (expression in SAME)

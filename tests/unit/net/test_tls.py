@@ -20,9 +20,10 @@ from tests.unit.client.fake_broker import FakeBroker, reply_created
 from tq import AsyncClient, Client
 from tq.auth import api_keys
 from tq.errors import ConfigError, TqError
+from tq.model import verify_codes
 from tq.net.dns import CachingResolver
 from tq.net.options import ConnectionOptions
-from tq.net.tls import ClientTls
+from tq.net.tls import ClientTls, translate_handshake_error
 from tq.protocol import messages as m
 from tq.protocol.addresses import parse_one
 from tq.protocol.peer import ConnectionLost
@@ -219,3 +220,19 @@ def test_peer_port_is_detected(signer: Signer) -> None:
             server.do_handshake()
         with pytest.raises(ConnectionError, match=r"between brokers.*node.listen"):
             client.recv(1)
+
+
+# ---- Certificate advice ----
+# The advice for an untrusted certificate depends on where the trusted CAs came from.
+
+REMEDIES = {None: "--ca-file", "system": "system's CAs", "MIIB": "keys rotate"}
+
+
+@pytest.mark.parametrize("url_ca", REMEDIES)
+@pytest.mark.parametrize("code", [*verify_codes.NO_ISSUER, *verify_codes.UNTRUSTED])
+def test_advice_covers_the_possible_causes(code: int, url_ca: str | None) -> None:
+    error = ssl.SSLCertVerificationError()
+    error.verify_code, error.verify_message = code, ""
+    advice = str(translate_handshake_error(error, ("a", 1), b"", url_ca=url_ca))
+    assert [remedy for remedy in REMEDIES.values() if remedy in advice] == [REMEDIES[url_ca]]
+    assert ("intermediate" in advice) == (code in verify_codes.NO_ISSUER)

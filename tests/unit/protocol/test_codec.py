@@ -399,3 +399,23 @@ def test_request_with_too_many_values_is_not_decoded(monkeypatch: pytest.MonkeyP
 def test_large_request_with_few_values_is_decoded() -> None:
     request = m.SubmitTask(1, [bytes(12_000)] * 1_000)
     assert codec.decode(request.TYPE, codec.encode(request)[5:]) == request
+
+
+# ---- Cached fields ----
+# A cached field check skips only a value that is identical to a valid one.
+
+
+def test_repeated_value_is_checked_once():
+    checked = []
+    check = f.cached(lambda _field: checked.append)("manifest")
+    for value in (["a"], ["a"], ["b"]):
+        check(value)
+    assert checked == [["a"], ["b"]]
+
+
+def test_equal_value_of_another_type_is_always_rejected():
+    check = f.cached(f.row(f.flag))("manifest")
+    check([True])
+    for _ in range(2):
+        with pytest.raises(ProtocolError):
+            check([1])

@@ -6,7 +6,7 @@ from tests.unit.broker.rig import BrokerRig, fail, task, task_id
 from tq import limits
 from tq.errors import Backpressure, InvalidRequest, PayloadTooLarge, Unsupported, from_wire
 from tq.model import cbor
-from tq.model.enums import SubmitOutcome
+from tq.model.enums import State, SubmitOutcome
 from tq.protocol import messages as m
 
 
@@ -132,3 +132,22 @@ def test_tasks_with_too_many_values_are_rejected_before_parsing():
     with pytest.raises(PayloadTooLarge, match="more than 200,000 tags"):
         peer.submit(malformed)
     assert peer.submit(*[task(n, payload=bytes(1_000)) for n in range(1_000)]).items == [0] * 1_000
+
+
+# ---- Sliced requests ----
+# Tests for retries and purges by ID that need several log entries.
+
+
+@pytest.mark.parametrize(("request_class", "state"), [(m.PurgeTasks, State.CANCELLED), (m.RetryTasks, State.PENDING)])
+def test_large_tasks_are_all_processed_once(request_class, state, monkeypatch):
+    rig = BrokerRig()
+    client = rig.connect()
+    ids = [task_id(number) for number in range(1, 8)]
+    client.submit(*[task(number, payload=bytes(10_000)) for number in range(1, 8)])
+    client.call(m.CancelTask, ids, 0)
+    monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 15_000)
+    first_index = rig.broker.applied_index
+    reply = client.call(request_class, b"o" * 16, ids, None)
+    assert reply.index == first_index + 4
+    assert reply.items == [[state, None]] * 7
+    assert client.call(request_class, b"o" * 16, ids, None).items == reply.items

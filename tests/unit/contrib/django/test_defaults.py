@@ -9,8 +9,8 @@ from django.test import override_settings
 from django.test.utils import setup_test_environment, teardown_test_environment
 
 from tests.unit.contrib.django_site import BACKEND
-from tq import BrokerUnavailable, Client, sleep, step
-from tq.contrib.django import app, on_commit
+from tq import BrokerUnavailable, Client, Retry, sleep, step
+from tq.contrib.django import app, on_commit, options
 from tq.contrib.django.backend_app import DjangoApp
 from tq.errors import ConfigError
 from tq.testing import inline
@@ -110,3 +110,36 @@ def test_django_task_may_use_steps_and_wait():
         report.enqueue()
         broker.advance(3601)
     assert calls == ["report", "awake"]
+
+
+# ---- Task defaults ----
+# How `task_defaults` combines with `task` and `@options`.
+
+RETRY = Retry(max_attempts=9)
+
+
+@task()
+def plain(): ...
+
+
+@task()
+@options(timeout=3)
+def own(): ...
+
+
+@task()
+@options(timeout=None)
+def unlimited(): ...
+
+
+@pytest.mark.parametrize(
+    ("task", "for_django", "timeout"),
+    [(plain, {}, 60), (plain, {"timeout": 30}, 30), (own, {"timeout": 30}, 3), (unlimited, {}, None)],
+)
+def test_the_most_specific_option_applies(task, for_django, timeout):
+    app = DjangoApp("default")
+    with override_settings(TASKS={"default": BACKEND}):
+        app.configure(["default"], {"task_defaults": {"timeout": 60, "retry": RETRY}, "task": for_django})
+        spec = app.bind(task, (), {}).spec()
+    assert (spec.timeout, spec.retry) == (timeout, RETRY)
+    assert app.task(name="native")(lambda: None).spec().timeout == 60

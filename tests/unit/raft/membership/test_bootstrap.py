@@ -1,9 +1,11 @@
 import itertools
+from contextlib import suppress
 
 import attrs
 import pytest
 
 from tests.unit.raft.membership.forming_group import IDS, PAIRS, Group, restored
+from tests.unit.raft.membership.placement import place
 from tq.errors import ConfigError, DataDamaged, StorageFailed
 from tq.raft.log.damage_messages import KEEP_DIRECTORY_ADVICE, describe_cluster_mismatch, describe_replaced_directory
 from tq.raft.log.recovery import has_journal
@@ -11,7 +13,7 @@ from tq.raft.log.voter_lists import load
 from tq.raft.membership.bootstrap import FILE_NAME, Identity
 from tq.raft.transport.frames import OUTDATED, REMOVED
 from tq.raft.transport.peer_connection import Rejection
-from tq.sim.disk import SimDisk
+from tq.sim.disk import PowerLoss, SimDisk
 from tq.sim.random import SeededRandom
 
 
@@ -291,3 +293,49 @@ def test_two_restored_nodes_conflict() -> None:
     for one, other in PAIRS * 4:
         assert group.meet(one, other) == (None, None)
     assert all(node.is_formed for node in group.nodes.values())
+
+
+# ---- New nodes ----
+# Tests that a node that is waiting to be added never bootstraps its own cluster.
+
+CLUSTER = b"c" * 16
+
+
+def test_waiting_node_never_bootstraps() -> None:
+    """The first node's disk may just be unmounted."""
+    group = Group()
+    group.nodes["n2"].wait_for_cluster(CLUSTER)
+    group.restart("n2")
+    for one, other in PAIRS * 4:
+        group.meet(one, other)
+    assert group.nodes["n2"].is_waiting_to_join
+    assert not any(node.is_formed for node in group.nodes.values())
+
+
+def test_admission_happens_once_and_survives_restarts() -> None:
+    group = Group()
+    node = group.nodes["n2"]
+    node.wait_for_cluster(CLUSTER)
+    node.join_cluster(b"d" * 16, place(group, "n2"), 7)
+    node.join_cluster(CLUSTER, place(group, "n1"), 7)
+    assert not node.is_formed, "of another cluster, and of another directory"
+    node.join_cluster(CLUSTER, place(group, "n2"), 7)
+    assert (node.is_formed, node.is_joiner, node.cluster_id) == (True, True, CLUSTER)
+    ident = group.restart("n2").build_ident()
+    assert (ident.cluster_id, ident.admitted_index) == (CLUSTER, 7)
+    assert load(group.disks["n2"]) == place(group, "n2")
+
+
+@pytest.mark.parametrize("steps", range(12))
+def test_admission_survives_power_loss(steps: int) -> None:
+    group = Group()
+    group.nodes["n2"].wait_for_cluster(CLUSTER)
+    voters = place(group, "n2")
+    disk = group.disks["n2"]
+    disk.stop_at(disk.steps + steps)
+    with suppress(PowerLoss):
+        group.nodes["n2"].join_cluster(CLUSTER, voters, 7)
+    disk.stop_at(None)
+    node = group.restart("n2")
+    node.join_cluster(CLUSTER, voters, 7)
+    assert node.is_formed

@@ -7,10 +7,12 @@ from tests.unit.statemachine.limits.limit_driver import GRANTED, STALE, WAITING,
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, NotFound
 from tq.model.enums import Outcome, ReportOutcome
+from tq.model.named_limits import LimitUse
 from tq.model.positions import GRANT_LIMITS
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.limits.gates import Gates
+from tq.statemachine.tasks.task import NamedLimits
 
 ONE_PER_SECOND = ("rate", "3600/h burst 1")
 ONE_SLOT = ("concurrency", "1")
@@ -438,3 +440,16 @@ def test_one_claim_keeps_the_order_of_limited_and_ordinary_tasks():
     d.add([60, 61], use(key="b"))
     d.submit(*range(62, 200))
     assert d.start(150) == [n for n in range(1, 153) if n not in (2, 61)]
+
+
+# ---- Header cache ----
+# Tasks whose named limits have the same encoding stay independent.
+
+
+def test_changing_decoded_limits_affects_no_other_task() -> None:
+    original = NamedLimits(own=(LimitUse("api"),), paid=["api"])
+    changed = NamedLimits.unpack(original.pack())
+    changed.paid += ["budget"]
+    changed.lane = 7
+    assert NamedLimits.unpack(original.pack()) == original
+    assert NamedLimits.unpack(changed.pack()) == changed

@@ -106,3 +106,15 @@ def test_each_reason_without_an_error_has_a_description() -> None:
     assert set(REASONS) == {reason.name.lower() for reason in Reason if reason not in with_error}
     task = TaskInfo(id="id", type="t", queue="q", state="skipped", priority=150, reason="unmet")
     assert summarize_task(task) == REASONS["unmet"]
+
+
+# ---- Login page ----
+# The sign-in page's advice on where to find a key.
+
+
+@pytest.mark.parametrize(("brokers", "advice"), [("embedded:/srv/q", "admin.key"), ("b1:7379", "tq keys create")])
+def test_page_explains_the_key_without_revealing_the_address(brokers: str, advice: str) -> None:
+    unused = dict.fromkeys(("severity", "source", "has_nav", "has_login", "flash", "login_error", "next"))
+    page = Renderer(RealClock(), brokers=brokers).render("login.html", **unused)
+    assert advice in page
+    assert brokers.removeprefix("embedded:") not in page

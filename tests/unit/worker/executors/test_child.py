@@ -340,7 +340,6 @@ def test_kernel_kills_the_child_with_its_worker(tmp_path: Path) -> None:
     program = f"""
 import os, socket, subprocess, sys
 sys.path.insert(0, {os.getcwd()!r})
-from tests.unit.worker.executors.test_child import Wire, until_exists
 from pathlib import Path
 wire = Wire()
 wire.receive()
@@ -364,3 +363,26 @@ sys.stdin.read()
             if not ended.poll(0):
                 signal.pidfd_send_signal(kept, signal.SIGKILL)
             os.close(kept)
+
+
+# ---- Process group ----
+# The process group of a child process, when the worker runs in a terminal.
+
+WORKER = """
+import fcntl, os, termios
+from tq.worker.executors.child_control import lead_new_group
+
+fcntl.ioctl(0, termios.TIOCSCTTY, 0)
+if not (child := os.fork()):
+    lead_new_group()
+    termios.tcsetattr(0, termios.TCSANOW, termios.tcgetattr(0))
+    os._exit(os.getpgrp() != os.getpid())
+print(os.waitpid(child, os.WUNTRACED)[1])
+"""
+
+
+def test_child_that_uses_the_terminal_is_not_stopped() -> None:
+    controller, terminal = os.openpty()
+    with open(controller), open(terminal):
+        status = subprocess.check_output([sys.executable, "-c", WORKER], stdin=terminal, start_new_session=True)
+    assert int(status) == 0

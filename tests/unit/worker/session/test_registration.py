@@ -5,7 +5,9 @@ from typing import Any
 import attrs
 import pytest
 
-from tq.errors import ConfigError
+from tests.unit.worker.rig import CoreRig
+from tq.errors import ConfigError, SessionLost
+from tq.model.manifest import LimitDeclaration, Manifest
 from tq.protocol import messages as m
 from tq.protocol.codec import decode, encode
 from tq.worker.handlers import Handlers
@@ -50,3 +52,21 @@ def test_invalid_settings_are_rejected_with_advice(change: dict[str, Any], types
 def test_content_type_is_validated_at_registration(content_type: Any) -> None:
     with pytest.raises(ConfigError, match=r"content_type=.*at most 128 characters"):
         Handlers().register("t", lambda payload, ctx: None, content_type=content_type)
+
+
+# ---- Session lost at registration ----
+# A registration takes several log entries, so its session can be missing when a declaration is applied.
+
+DECLARED = [["api", "rate", "1/s"]]
+
+
+def test_worker_registers_again_if_its_session_is_lost_during_the_registration():
+    rig = CoreRig(manifest=Manifest(limits=[LimitDeclaration(*row) for row in DECLARED]))
+    rig.connect()
+    request = rig.expect_message(m.RegisterWorker)
+    sent = rig.reject(request.rid, SessionLost("the session has ended")) + rig.advance(1_000)
+    assert rig.core.failure is None
+    (repeated,) = [message for message in sent if isinstance(message, m.RegisterWorker)]
+    assert repeated.limits == DECLARED
+    rig.core.on_message(m.RegisterReply(repeated.rid, 1, 30_000, 15_000, 30_000))
+    assert rig.core.session == repeated.session
