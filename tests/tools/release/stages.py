@@ -21,7 +21,7 @@ WORKER_TESTS = (
 )
 HOST_PYTHONS = ("3.15",)
 """The oldest version, and one in which ``multiprocessing`` no longer forks."""
-EMBEDDED_GUIDE = "docs/guides/embedded.md"
+EMBEDDED_PAGES = ("docs/guides/embedded.md", "docs/integrations/embedded-hosts.md")
 DOCUMENTS = (".md", "docs/reference/capacity.svg")
 """The endings of the files that few stages read: pages and the chart."""
 
@@ -68,7 +68,7 @@ def list_stages() -> list[Stage]:
         Stage("integration", _release_tests(*other_tests), ("tests/",), documents=("docs/", "README.md")),
         Stage("simulations", _release_tests(*SIMULATION_TESTS), SIMULATION_TESTS),
         *(
-            Stage(f"hosts-{version}", _make("test-hosts", f"HOST_PYTHON={version}"), HOST_TESTS, (EMBEDDED_GUIDE,))
+            Stage(f"hosts-{version}", _make("test-hosts", f"HOST_PYTHON={version}"), HOST_TESTS, EMBEDDED_PAGES)
             for version in HOST_PYTHONS
         ),
         Stage("mutants", _make("mutants", "ONLY=", "SEARCH="), catching_modules),

@@ -12,11 +12,13 @@ from tests.integration.cluster.pages import FILE_NAME, blocks
 from tests.integration.cluster.processes import ROOT
 
 WAIT_S = 120
-GUIDE = ROOT / "docs" / "guides" / "embedded.md"
 OPERATIONS_PAGE = ROOT / "docs" / "operations" / "embedded.md"
-GUIDE_FILES = {
-    name[1]: text for _language, text in blocks(GUIDE) + blocks(OPERATIONS_PAGE) if (name := FILE_NAME.match(text))
-}
+PAGES = [
+    ROOT / "docs" / "guides" / "embedded.md",
+    ROOT / "docs" / "integrations" / "embedded-hosts.md",
+    OPERATIONS_PAGE,
+]
+GUIDE_FILES = {name[1]: text for page in PAGES for _language, text in blocks(page) if (name := FILE_NAME.match(text))}
 
 
 def until(condition: Callable[[], object]) -> None:
