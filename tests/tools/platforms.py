@@ -22,7 +22,7 @@ UNIX_ONLY = [
     "tq/cli/provisioning/node_access.py",
     "tq/contrib/celery_transport/main_process.py",
     "tq/contrib/celery_transport/task_runner.py",
-    "tq/contrib/celery_transport/task_runner.py",
+    "tq/contrib/celery_transport/time_limits.py",
     "tq/devserver/*",
     "tq/net/embedded/*",
     "tq/system/disk.py",

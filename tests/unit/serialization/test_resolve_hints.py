@@ -1,5 +1,7 @@
 """Type hints are resolved lazily and independently of each other."""
 
+from __future__ import annotations  # noqa: TID253 - The tests need annotations that are strings.
+
 import functools
 from collections.abc import Callable
 from typing import Any

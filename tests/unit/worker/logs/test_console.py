@@ -470,7 +470,7 @@ except TimeoutError: print('interrupted')
 
 def test_a_log_call_does_not_swallow_the_soft_time_limit_of_celery(run: Run) -> None:
     task = f"""
-from tq.contrib.celery_transport.task_runner import SoftTimeLimitExceeded, TimeLimits
+from tq.contrib.celery_transport.time_limits import SoftTimeLimitExceeded, TimeLimits
 class Slow:
     def __str__(self): {SIGNAL}
 try:
