@@ -24,7 +24,7 @@ A fallback session has no manifest, schedules, hooks or batch rules, and only of
 (``limits/limit_changes.py``). It therefore neither changes nor retires a declaration.
 """
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from itertools import chain
 from typing import Final
 
@@ -108,13 +108,13 @@ class FallbackIndex:
         units = list(by_result.values()) if len(by_result) > 1 else [[id] for id in serving]
         return [list(chain(*units[start::ROUTES])) for start in range(min(len(units), ROUTES))]
 
-    def find_result_route(self, session: Session, queue: str, type_: str, expected: str) -> int | None:
-        """Return the route to a worker that has the hash ``expected``, if it returns another type than ``session``."""
-        own = session.result_hashes.get(type_)
-        for route, ids in enumerate(self._list_routes(queue, type_) if own else (), 1):
-            for hashes in () if session.id in ids else [self.workers[id].result_hashes for id in ids]:
-                if expected in hashes.values() and hashes.get(type_) != own:
-                    return route
+    def find_result_route(
+        self, session: bytes, queue: str, type_: str, fits: Callable[[Mapping[str, str]], bool]
+    ) -> int | None:
+        """Return a route that leads away from ``session``, to a worker whose result hashes satisfy ``fits``."""
+        for route, ids in enumerate(self._list_routes(queue, type_), 1):
+            if session not in ids and any(fits(self.workers[id].result_hashes) for id in ids):
+                return route
         return None
 
     def choose_route(self, session: bytes, queue: str, type_: str, handovers: int) -> int | None:
@@ -139,6 +139,10 @@ class FallbackIndex:
             return True
         return bool(lane & (NEEDS_STEPS | NEEDS_INPUTS)) and type_ in worker.maybe_withdrawn
 
+    def may_claim_lane(self, session: bytes, queue: int, lane: int) -> bool:
+        """Like ``may_claim``, given the numbers of a queue and of an ordinary lane."""
+        return self.may_claim(session, self._queues.names[queue], self._types.names[type_of(lane)], lane)
+
     def is_reserved(self, queue: str, type_: str, lane: int) -> bool:
         """Return whether a lane's tasks go to a fallback worker."""
         return any(
@@ -156,11 +160,8 @@ class FallbackIndex:
         for queue in queues:
             ordinary = (lane for lane in self._ready_index.lanes_by_queue.get(queue, ()) if not lane & NEEDS_LIMITS)
             bases = (lane.base for lane in self._gated_lanes.by_queue.get(queue, {}).values())
-            name = self._queues.names[queue]
             selected.update(
-                lane
-                for lane in chain(ordinary, bases)
-                if lane in lanes and self.may_claim(session, name, self._types.names[type_of(lane)], lane)
+                lane for lane in chain(ordinary, bases) if lane in lanes and self.may_claim_lane(session, queue, lane)
             )
         return selected
 

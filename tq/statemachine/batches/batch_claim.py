@@ -18,13 +18,14 @@ from tq.model.named_limits import LimitKind, LimitUse
 from tq.statemachine import format_version
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import feature_queues
+from tq.statemachine.attempts.fallback import FallbackIndex
 from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS
 from tq.statemachine.attempts.ready_index import ReadyIndex
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.limits import charges, key_limits, task_limits
 from tq.statemachine.limits.gates import Gates
 from tq.statemachine.limits.named_limit import UNLIMITED, NamedLimit
-from tq.statemachine.log_formats import ORDERED_DEBOUNCE_FORMAT
+from tq.statemachine.log_formats import ORDERED_DEBOUNCE_FORMAT, ROLLBACKS_FORMAT
 from tq.statemachine.queues.interning import NameTable
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
@@ -85,8 +86,13 @@ class BatchLanes:
         rules: The session's rule for each ordinary lane of its batch types.
     """
 
-    def __init__(self, txn: ReadTxn, session: Session, types: NameTable, ready_index: ReadyIndex) -> None:
+    def __init__(
+        self, txn: ReadTxn, session: Session, types: NameTable, ready_index: ReadyIndex, fallbacks: FallbackIndex
+    ) -> None:
         self._txn = txn
+        self._session_id = session.id
+        has_reserved_lanes = fallbacks.workers and format_version.load(txn) >= ROLLBACKS_FORMAT
+        self._fallbacks = fallbacks if has_reserved_lanes else None
         self._ready_index = ready_index
         self._takes_gated = Feature.LIMITS in session.features
         self.rules = {
@@ -100,9 +106,12 @@ class BatchLanes:
         """Yield the next batch of each lane in these queues that has claimable tasks, whether or not it is ready."""
         for queue in queues:
             ready_lanes: Container[int] = self._ready_index.lanes_by_queue.get(queue, ())
-            lanes = [(lane, rule) for lane, rule in self.rules.items() if lane in ready_lanes]
+            rules, fallbacks = self.rules, self._fallbacks
+            if fallbacks is not None:
+                rules = {lane: rules[lane] for lane in rules if fallbacks.may_claim_lane(self._session_id, queue, lane)}
+            lanes = [(lane, rule) for lane, rule in rules.items() if lane in ready_lanes]
             if self._takes_gated:
-                lanes += [(lane.number, self.rules[lane.base]) for lane in gates.open_lanes([queue], self.rules)]
+                lanes += [(lane.number, rules[lane.base]) for lane in gates.open_lanes([queue], rules)]
             for lane, rule in lanes:
                 yield gather(self._txn, keys.READY_PAIR.pack(queue, lane), rule)
 
@@ -116,7 +125,7 @@ class BatchClaim:
     def __init__(self, ctx: ApplyContext, session: Session) -> None:
         self._ctx = ctx
         self._session = session
-        self._lanes = BatchLanes(ctx.txn, session, ctx.types, ctx.ready_index)
+        self._lanes = BatchLanes(ctx.txn, session, ctx.types, ctx.ready_index, ctx.fallbacks)
 
     def batch_lanes(self, lanes: Iterable[int]) -> set[int]:
         """Return those of the ordinary or gated lanes from which the session takes batches."""

@@ -51,7 +51,14 @@ from tq.statemachine.attempts import history, values
 from tq.statemachine.attempts.default_policy import encode_in_format
 from tq.statemachine.attempts.feature_queues import handover_bits
 from tq.statemachine.commands import StepsAppend
-from tq.statemachine.durable import awaited_children, mailbox, pause_record, references, retried_errors
+from tq.statemachine.durable import (
+    awaited_children,
+    expectation_record,
+    mailbox,
+    pause_record,
+    references,
+    retried_errors,
+)
 from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
 from tq.statemachine.log_formats import SHORT_ERRORS_FORMAT, START_RECORDS_FORMAT
 from tq.statemachine.table_scan import scan_range
@@ -188,12 +195,16 @@ def _append_for_attempt(ctx: ApplyContext, id: bytes, fence: int, rows: Iterable
     if task is None or task.state is not State.RUNNING or task.fence != fence:
         return [stale_status(None if task is None else task.state) for _row in rows]
     header = stored_header = read_header(ctx.txn, task)
-    statuses, may_be_paused = [], False
+    statuses, may_be_paused, kinds = [], False, set()
     for _id, _fence, number, record, undo, has_progressed in rows:
         was_durable = header.is_durable
         status, header = _append_step(ctx, task, header, number, record, undo, has_progressed)
         statuses.append(status)
-        may_be_paused |= was_durable and status == _APPLIED
+        if status == _APPLIED:
+            may_be_paused |= was_durable
+            kinds.add(record[1:2])
+    if task.flags & t.HAS_CHILDREN:  # Submitting a child sets this flag.
+        expectation_record.on_records(ctx, task, kinds)
     if may_be_paused:  # A new record shows that the task has got past any divergence that had paused it.
         pause_record.clear(ctx, task)
     if header is not stored_header:
