@@ -68,15 +68,16 @@ class Pools:
 
     def has_twin_run(self, name: str, time: int) -> bool:
         cron = self.model.crons.crons[name]
-        rivals = self._rivals({code: names for code, names in self.pools.items() if name in names})
+        rivals = self._rivals({code: names for code, names in self.pools.items() if name in names}, needs_name=True)
         return not cron["by_hand"] and any((each["plan"], each["last_ms"]) == (cron["plan"], time) for each in rivals)
 
     def _code_of(self, id: bytes) -> Code:
         session, names = self.model.sessions[id], frozenset(self.model.crons.declarations.get(id, ()))
         return Code(self.apps.get(id, ""), frozenset(session.types) - FEATURES, frozenset(session.queues), names)
 
-    def _rivals(self, own: dict[Code, set[str]]) -> list[dict]:
-        names = {name for code, names in self.pools.items() if any(map(code.is_same_app, own)) for name in names}
+    def _rivals(self, own: dict[Code, set[str]], *, needs_name: bool = False) -> list[dict]:
+        pairs = [(code, each) for code in self.pools for each in own if (code.app and each.app) or not needs_name]
+        names = {name for code, each in pairs if code.is_same_app(each) for name in self.pools[code]}
         return [cron for name, cron in self.model.crons.crons.items() if name in names.difference(*own.values())]
 
     def _on_left(self, code: Code | None) -> None:

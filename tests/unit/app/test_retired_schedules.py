@@ -12,6 +12,7 @@ import structlog
 
 from tests.unit.cli.fake import run
 from tq import App, CronSpec, current
+from tq.broker.handlers import workers
 from tq.broker.leader.services.log_dropped_work import RETIRED_EVENT
 from tq.testing import memory_broker
 
@@ -131,6 +132,26 @@ def test_equal_schedules_of_two_apps_both_run(cluster):
     for schedule in ("shop", "blog"):
         cluster.start(schedule, app_name=schedule)
     assert cluster.runs_in(1) == ["blog", "shop"]
+
+
+@pytest.mark.parametrize("other_name", ["second", "first"])
+def test_a_pool_without_a_name_skips_no_run_of_another_pool(cluster, monkeypatch, other_name):
+    monkeypatch.setattr(workers, "NAMED_APPS_FORMAT", 255)  # The leader then stores no name, as for a worker of 0.15.0.
+    cluster.start("one", app_name="first")
+    cluster.start("two", app_name=other_name)
+    assert cluster.runs_in(1) == ["one", "two"]
+
+
+def test_a_connected_pool_states_its_name_once_the_log_format_has_names(cluster, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(workers, "NAMED_APPS_FORMAT", 255)
+        billing = cluster.start("billing", app_name="billing", for_s=5)
+        cluster.start(None, app_name="mailer", for_s=5)
+        assert cluster.broker.client.get_cron("billing").app == ""
+    cluster.broker.advance(30)
+    billing.stop()
+    cluster.broker.advance(5)
+    assert (cluster.broker.client.get_cron("billing").app, cluster.list_retired()) == ("billing", [])
 
 
 def test_returning_schedule_catches_up(cluster):

@@ -76,6 +76,13 @@ def find_app(txn: ReadTxn, schedule_id: bytes) -> str | None:
     return max(pools, key=lambda pool: (pool.session_count > 0, pool.app)).app if pools else None
 
 
-def is_in_every_pool(txn: ReadTxn, schedule_id: bytes) -> bool:
-    """Return whether no pool lacks a schedule, without decoding any."""
-    return all(schedule_id in raw for _key, raw in scan(txn, Table.KEYS, keys.pool()))
+def read_rival_pools(txn: ReadTxn, schedule_id: bytes) -> tuple[list[Pool], list[Pool]]:
+    """Return the pools that have a schedule, and the other pools that have stated the name of one of those.
+
+    Every run of a schedule calls this, so it decodes no pool of another app.
+    """
+    rows = [raw for _key, raw in scan(txn, Table.KEYS, keys.pool())]
+    others = [raw for raw in rows if schedule_id not in raw]
+    own = [Pool(*cbor.loads(raw)) for raw in rows if schedule_id in raw] if others else []
+    names = tuple([cbor.dumps(pool.app) for pool in own if pool.app])  # The name is a row's last field.
+    return own, [Pool(*cbor.loads(raw)) for raw in others if raw.endswith(names)]
