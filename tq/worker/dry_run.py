@@ -23,8 +23,9 @@ from tq.attempt.outcomes import MISMATCHED, STOPPED_OUTCOME
 from tq.attempt.requests import Acquire, AppendSteps, Callback, FetchPage, ReadLog, Request, Settle
 from tq.attempt.state import AttemptState
 from tq.durable.run import StepLog
-from tq.errors import InvalidState, ResourceFailed, StaleFence
-from tq.model.divergence import Divergence
+from tq.errors import InvalidRequest, InvalidState, NotFound, ResourceFailed, StaleFence, TqError
+from tq.model import step_record
+from tq.model.divergence import INPUT_KEY, RETURNED_KEY, STREAMED_INPUT_KEY, Divergence
 from tq.model.enums import FAIL
 from tq.model.exported_history import ExportedHistory, ExportedUndo
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
@@ -42,6 +43,7 @@ _UNWIND_S: Final = 1.0  # How long a function may keep running once the result o
 _READ_METHODS: Final = frozenset(
     {
         "explain",
+        "export_history",
         "get",
         "group",
         "group_members",
@@ -176,6 +178,10 @@ def replay_history(
         return ReplayReport(history.id, history.type, ReplayStatus.UNCHECKED, "the app does not define this task type")
     if history.inputs is None:
         return ReplayReport(history.id, history.type, ReplayStatus.UNCHECKED, _INPUTS_UNAVAILABLE)
+    # The function of a plain task without steps would have all of its effects.
+    if loaded.app is not None and not handler.is_durable and _has_only_paused_at_results(history):
+        found = check_received(loaded.app, history.id, history.type, history.payload, history.inputs)
+        return found or ReplayReport(history.id, history.type, ReplayStatus.OK)
     parameters, input_rows = history.inputs
     context = AttemptContext(
         UUID(history.id).bytes,
@@ -210,19 +216,36 @@ def replay_history(
     return attrs.evolve(report, status=status, message=". Also, ".join(messages))
 
 
-def check_arguments(task: Any, payload: bytes, content_type: str, inputs: list[Any] | None) -> str | None:
-    """Return why a worker with the app's ``task`` would reject a payload, or None. See ``ExportedHistory.inputs``."""
-    if inputs is None:  # It is unknown which parameters the payload may omit.
-        return None
+def check_arguments(task: Any, payload: bytes, content_type: str, parameters: list[str]) -> str | None:
+    """Return why a worker with the app's ``task`` would reject a payload, or None. ``parameters`` receive results."""
     try:
-        task.definition.check_payload(payload, content_type, inputs[0])
+        task.definition.check_payload(payload, content_type, parameters)
     except Exception as error:  # noqa: BLE001 - a custom codec can raise anything
         return f"the task does not accept its stored arguments ({error})"
-    try:
-        task._check_inputs(Inputs([*inputs, None]))
-    except Exception as error:  # noqa: BLE001 - a custom codec can raise anything
-        return f"the code cannot decode a result that the task receives from another task ({type(error).__qualname__})"
     return None
+
+
+def check_received(app: Any, id: str, type_: str, payload: bytes, *received: list[Any] | None) -> ReplayReport | None:
+    """Return a report if a task or hook would pause at an available result, or if that cannot be checked.
+
+    Each item of ``received`` has the form of ``ExportedHistory.inputs``. Only a hook needs its ``payload``.
+    """
+    try:
+        if (task := app.tasks.get(type_)) is not None:
+            for inputs in filter(None, received):
+                task._check_inputs(Inputs([*inputs, None]))
+        for hook in app._hooks.values():
+            if hook.definition.name == type_:
+                hook.check_results(payload)
+    except NotFound, InvalidState:  # The API key cannot see the hook's task, or there is no cluster.
+        return ReplayReport(id, type_, ReplayStatus.UNCHECKED, _INPUTS_UNAVAILABLE)
+    except Exception as error:  # A custom codec can raise anything.
+        if isinstance(error, TqError) and not isinstance(error, InvalidRequest):
+            raise
+        problem = f"the code cannot decode a result that the task receives from another task ({type(error).__name__})"
+        return ReplayReport(id, type_, ReplayStatus.PAUSES, problem)
+    is_unchecked = task is not None and None in received
+    return ReplayReport(id, type_, ReplayStatus.UNCHECKED, _INPUTS_UNAVAILABLE) if is_unchecked else None
 
 
 def check_result(task: Any, info: Any) -> str | None:
@@ -233,6 +256,17 @@ def check_result(task: Any, info: Any) -> str | None:
         cause = f"the code cannot decode a result of `{info.type}` ({type(error).__qualname__})"
         return f"{cause}, so the task pauses if it waits for that result"
     return None
+
+
+def _has_only_paused_at_results(history: ExportedHistory) -> bool:
+    """Return whether a history has no operations, and exists because its task could not decode a result."""
+    try:
+        records = [step_record.decode(row) for _time_ms, row in history.rows]
+    except ValueError:  # A newer version has written a record.
+        return False
+    notes = step_record.Kind.PASSED, step_record.Kind.RESOLUTION
+    has_paused = any(record.key in (INPUT_KEY, STREAMED_INPUT_KEY, RETURNED_KEY) for record in records)
+    return has_paused and all(record.kind in notes or not record.name for record in records)
 
 
 def _run_on_thread(

@@ -2,9 +2,10 @@
 
 import enum
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import nullcontext
+from collections.abc import AsyncIterable, Callable, Iterable, Iterator
+from contextlib import nullcontext, suppress
 from dataclasses import make_dataclass
+from functools import partial
 from types import SimpleNamespace
 from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 
@@ -12,8 +13,7 @@ import pydantic
 import pytest
 
 from tests.unit.cli.fake import run
-from tq import App, Workflow, group, sleep, step
-from tq.errors import TaskFailed
+from tq import After, App, Finished, JsonCodec, Workflow, group, limits, sleep, step
 from tq.model import result_hashes
 from tq.serialization.type_hashes import hash_result_type
 from tq.statemachine.table_scan import scan as scan_rows
@@ -31,7 +31,8 @@ def scan() -> None: ...
 
 
 def build_dataclass(field: str) -> tuple[Any, Any]:
-    cls = make_dataclass("Parsed", [(field, bool)])
+    """Return a class and an instance. The field `more` is a compatible addition to `flagged`."""
+    cls = make_dataclass("Parsed", [("flagged", bool), (field, int, 0)] if field == "more" else [(field, bool)])
     return cls, cls(True)
 
 
@@ -82,6 +83,11 @@ class Release:
         def delegate() -> Workflow[Parsed]:  # type: ignore[valid-type]
             return parse.task()
 
+        @app.batch_task(name="parse_all", size=5, wait=1, limits=[app.limit("batches", concurrency=1)], delay=20)
+        def parse_all(numbers: list[int]) -> list[Parsed]:  # type: ignore[valid-type]
+            runs.append(name)
+            return [value] * len(numbers)
+
         @app.task(name="judge")
         def judge(parsed: Parsed) -> bool:  # type: ignore[valid-type]
             return bool(parsed == value)
@@ -94,6 +100,7 @@ class Release:
             "unique": lambda: parse.options(unique="k").task().result() == value,
             "group": lambda: group([parse.task(1), parse.task(2)]).result() == [value, value],
             "submit_many": lambda: all(each.result() == value for each in parse.submit_many([(1,), (2,)])),
+            "batch": lambda: group([parse_all.task(1), parse_all.task(2)]).result() == [value, value],
             "chain": lambda: parse.task().then(judge).result(),
             "returned": lambda: delegate.task().result() == value,
             "returned later": lambda: delegate.options(delay=20).task().result() == value,
@@ -131,7 +138,7 @@ def deploy(broker: Any, old: Release, new: Release, *fallbacks: Release) -> Any:
 
 
 FORMS = ["call", "limited", "handle", "keyed", "unique", "group", "submit_many", "chain", "returned"]
-FORMS += ["returned later", "durable", "durable later"]
+FORMS += ["returned later", "durable", "durable later", "batch"]
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -144,6 +151,78 @@ def test_a_child_runs_on_the_release_whose_result_its_parent_can_read(broker: An
         runs.clear()
         assert new.ingest.submit().result(timeout=300) is True
         assert set(runs) == {"new"}
+
+
+def build_parent(name: str, field: str, form: str, *, has_scan: bool, delays: tuple[int, ...]) -> Any:
+    """Return a durable task that submits a parser for each delay, sleeps for 30 s, and then reads their results."""
+    app, (Parsed, value) = App(), build_dataclass(field)
+
+    @app.task(name="parse")
+    def parse() -> Parsed:  # type: ignore[valid-type]
+        return value  # type: ignore[no-any-return]
+
+    @app.task(name="delegate")
+    def delegate(delay: int) -> Workflow[Parsed]:  # type: ignore[valid-type]
+        return parse.options(delay=delay).task()
+
+    @app.durable_task(name="ingest")
+    def ingest() -> str:
+        calls = [delegate.task(each) if form == "returned" else parse.options(delay=each).task() for each in delays]
+        handles: list[Any] = [group(calls).submit()] if form == "group" else [call.submit() for call in calls]
+        if form == "read":
+            handles[0].result()
+        sleep(30)
+        if has_scan:
+            scan()
+        for handle in handles:
+            handle.result()
+        return name
+
+    return SimpleNamespace(app=app, ingest=ingest)
+
+
+@pytest.mark.parametrize("has_scan", [True, False], ids=["added", "removed"])
+@pytest.mark.parametrize(
+    ("form", "delays"),
+    [("handle", (delay,)) for delay in (1, 15, 45)] + [(form, (1, 15, 45)) for form in ("read", "group", "returned")],
+)
+def test_a_parent_with_unread_children_stays_with_their_release(
+    broker: Any, form: str, delays: tuple[int, ...], has_scan: bool
+) -> None:
+    old = build_parent("old", "flagged", form, has_scan=not has_scan, delays=delays)
+    new = build_parent("new", "flags", form, has_scan=has_scan, delays=delays)
+    assert deploy(broker, old, new, old).result(timeout=300) == "old"
+
+
+@pytest.mark.parametrize(("form", "field"), [("handle", "flagged"), ("read", "more")])
+def test_a_parent_moves_if_no_unread_child_has_another_type(broker: Any, form: str, field: str) -> None:
+    old = build_parent("old", "flagged", form, has_scan=False, delays=(1,))
+    new = build_parent("new", field, form, has_scan=True, delays=(1,))
+    assert deploy(broker, old, new, old).result(timeout=300) == "new"
+
+
+@pytest.mark.parametrize(("delay", "late_s"), [(45, 32), (15, 15)], ids=["parent moved", "child moved"])
+def test_a_late_fallback_worker_does_not_separate_parent_and_child(broker: Any, delay: int, late_s: int) -> None:
+    old = build_parent("old", "flagged", "handle", has_scan=False, delays=(delay,))
+    new = build_parent("new", "flags", "handle", has_scan=late_s > 30, delays=(delay,))
+    handle = deploy(broker, old, new)
+    broker.advance(late_s)
+    broker.worker(old.app, fallback=True)
+    assert handle.result(timeout=300) == "new"
+
+
+def test_a_child_follows_its_parent_through_a_deploy_and_its_rollback(broker: Any) -> None:
+    old = build_parent("old", "flagged", "handle", has_scan=False, delays=(45,))
+    new = build_parent("new", "flags", "handle", has_scan=True, delays=(45,))
+    worker, handle = broker.run(old.app), old.ingest.submit()
+    broker.advance(5)
+    worker.stop()
+    worker = broker.worker(new.app)
+    broker.advance(32)
+    broker.worker(new.app, fallback=True)
+    broker.worker(old.app)
+    worker.stop()
+    assert handle.result(timeout=300) == "new"
 
 
 @pytest.mark.parametrize(("form", "field"), [("call", "flagged"), ("returned", "flagged"), ("unread", "flags")])
@@ -226,7 +305,7 @@ def test_diagnostics_show_why_a_running_fallback_worker_failed(broker: Any) -> N
         assert "--fallback" in run(nullcontext(broker.client), *arguments).stdout
 
 
-RECEIVERS = ["plain", "durable", "returned", "returned by a durable task"]
+RECEIVERS = ["plain", "durable", "returned", "returned by a durable task", "batch", "hook", "stream"]
 
 
 def build_receiver(form: str, field: str, runs: list[str]) -> tuple[App, Callable[[], Any]]:
@@ -252,21 +331,53 @@ def build_receiver(form: str, field: str, runs: list[str]) -> tuple[App, Callabl
         runs.append(field)
         return group([parse.task()])
 
+    async def areceive_all(parsed: list[Parsed]) -> None:  # type: ignore[valid-type]
+        runs.append(field)
+
+    def stream(parsed: Iterable[Parsed]) -> None:  # type: ignore[valid-type]
+        runs.extend(field for _ in parsed)
+
+    async def astream(parsed: AsyncIterable[Parsed]) -> None:  # type: ignore[valid-type]
+        runs.extend([field async for _ in parsed])
+
+    def hook(task: Finished[Any]) -> None:
+        runs.append(field)
+
+    async def ahook(task: Finished[Any]) -> None:
+        runs.append(field)
+
+    def hook_with_input(task: Finished[Any], parsed: Parsed) -> None:  # type: ignore[valid-type]
+        runs.append(field)
+
     if form.startswith("returned"):
         return app, declare(**options)(delegate).submit
-    task = declare(**options)({"async": areceive, "group": receive_all}.get(form, receive))
-    return app, (group([parse.task()]) if form == "group" else parse.task()).then(task).submit
+    if form == "hook with an input":
+
+        @app.task(name="middle")
+        def middle(parsed: Parsed) -> None: ...  # type: ignore[valid-type]
+
+        app.on_finished(middle, **options)(hook_with_input)
+        return app, parse.task().then(middle).submit
+    if "hook" in form:
+        app.on_finished(parse, **options)(ahook if "async" in form else hook)
+        return app, parse.submit
+    if "batch" in form:
+        declare = partial(app.batch_task, size=5, wait=0)
+    functions = {"async": areceive, "group": receive_all, "batch": receive_all, "async batch": areceive_all}
+    functions |= {"stream": stream, "durable stream": stream, "async stream": astream}
+    task = declare(**options)(functions.get(form, receive))
+    return app, (group([parse.task()]) if form == "group" or "stream" in form else parse.task()).then(task).submit
 
 
-def begin_receiver(broker: Any, form: str, runs: list[str]) -> tuple[App, App, Any]:
-    """Let the old release produce a result that is still to be received. Return both releases and the handle."""
+def begin_receiver(broker: Any, form: str, runs: list[str]) -> tuple[App, App, str]:
+    """Let the old release produce a result that is still to be received. Return both releases and the receiver's ID."""
     (old, submit), (new, _) = build_receiver(form, "flagged", runs), build_receiver(form, "flags", runs)
     workers = [broker.run(old, queues=[queue]) for queue in ("later", "default")]
-    handle = submit()
+    submit()
     for worker, seconds in zip(workers, (2, 10), strict=True):
         broker.advance(seconds)
         worker.stop()
-    return old, new, handle
+    return old, new, next(iter(broker.client.list_all(type="receive"))).id
 
 
 def replay(broker: Any, monkeypatch: pytest.MonkeyPatch, app: App) -> Any:
@@ -277,32 +388,150 @@ def replay(broker: Any, monkeypatch: pytest.MonkeyPatch, app: App) -> Any:
 @pytest.mark.roles(app="operator", reason="runs `tq replay`, and resolves a pause")
 @pytest.mark.parametrize(
     ("form", "remedy"),
-    [(form, "fallback") for form in ("async", "group")]
+    [(form, "fallback") for form in ("async", "group", "durable stream", "hook with an input")]
+    + [(f"async {form}", "fallback") for form in ("batch", "hook", "stream")]
     + [(form, remedy) for form in RECEIVERS for remedy in ("fallback", "rollback", "skip", "cancel")],
 )
 def test_a_received_result_that_cannot_be_decoded_pauses_the_task(
     broker: Any, monkeypatch: pytest.MonkeyPatch, form: str, remedy: str
 ) -> None:
     runs: list[str] = []
-    old, new, handle = begin_receiver(broker, form, runs)
-    if remedy == "fallback" and not form.startswith("returned"):
-        assert [replay(broker, monkeypatch, app).exit_code for app in (old, new)] == [0, 1]
-    worker = broker.run(new)
-    broker.advance(20)
-    assert handle.status().durable_status == "paused"
+    old, new, id = begin_receiver(broker, form, runs)
+    worker = None
+    for _state in ("unstarted", "paused"):
+        if remedy == "fallback":
+            earlier_runs = runs.copy()
+            assert [replay(broker, monkeypatch, app).exit_code for app in (old, new)] == [0, 1]
+            assert "durable" in form or runs == earlier_runs
+            runs[:] = earlier_runs
+        worker = worker or broker.run(new)
+        broker.advance(10)
+    assert broker.client.get(id).durable_status == "paused"
     if remedy == "skip":
-        broker.client.resolve(handle.id, "skip")
-        with pytest.raises(TaskFailed, match="cannot be deserialized"):
-            handle.result(timeout=60)
+        broker.client.resolve(id, "skip")
+        broker.advance(10)
+        assert "cannot be deserialized" in broker.client.get(id).error[1]
+        assert broker.client.get(id).state == "dead"
     elif remedy == "cancel":
-        handle.cancel()
+        broker.client.cancel(id)
         broker.advance(20)
-        assert handle.status().state == "cancelled"
+        assert broker.client.get(id).state == "cancelled"
     else:
         if remedy == "rollback":
             worker.stop()
         broker.run(old, fallback=remedy == "fallback")
-        assert (broker.client.wait(handle.id, 120).state, runs) == ("completed", ["flagged"])
+        assert (broker.client.wait(id, 120).state, runs) == ("completed", ["flagged"])
+
+
+def test_only_the_items_with_an_undecodable_result_pause(broker: Any) -> None:
+    app, batches = App(), []
+    echo: Any = app.task(name="echo")(lambda value: value)
+
+    @app.batch_task(size=4, wait=5, limits=[app.limit("sums", concurrency=1)])
+    def add(numbers: list[int]) -> None:
+        batches.append(sorted(numbers))
+
+    broker.run(app)
+    handles = [echo.task(value).then(add).submit() for value in ("one", 2, "three", 4)]
+    broker.advance(400)
+    assert [broker.client.get(handle.id).durable_status for handle in handles] == ["paused", None] * 2
+    add.submit(5).result(timeout=60)
+    assert batches == [[2, 4], [5]]
+
+
+@pytest.mark.parametrize("form", ["chain", "hook", "group"])
+def test_any_rejection_of_a_received_result_pauses_the_task(broker: Any, form: str) -> None:
+    class Picky(JsonCodec):
+        def decode(self, data: bytes, content_type: str, hint: Any) -> Any:
+            if data == b"7":
+                raise KeyError("version")
+            return super().decode(data, content_type, hint)
+
+    app = App(codec=Picky())
+
+    @app.task
+    def count() -> int:
+        return 7
+
+    @app.task(name="receive" if form != "hook" else "unused")
+    def receive(number: int) -> None: ...
+
+    if form == "hook":
+        app.on_finished(count, name="receive", queue="default")(lambda task: None)
+    broker.run(app)
+    if form == "group":  # As after a deploy that has changed the parameter's type.
+        after = After(group([count.task()]).submit().id, result_to="number")
+        broker.client.submit("receive", b"{}", content_type="application/json", depends_on=[after])
+    else:
+        (count.task() if form == "hook" else count.task().then(receive)).submit()
+    broker.advance(10)
+    assert [task.durable_status for task in broker.client.list_all(type="receive")] == ["paused"]
+
+
+def test_the_tries_of_a_paused_stream_repeat_no_effects(broker: Any) -> None:
+    app, seen = App(), []
+    echo: Any = app.task(name="echo")(lambda value: value)
+
+    @app.task
+    def add(numbers: Iterable[int]) -> None:
+        with suppress(Exception):
+            for number in numbers:
+                seen.append(number)
+
+    broker.run(app)
+    handle = group([echo.task(1), echo.task("two")]).then(add).submit()
+    broker.advance(60)
+    assert (broker.client.get(handle.id).divergence.tries > 1, seen) == (True, [1])
+
+
+@pytest.mark.roles(app="operator", reason="runs `tq replay`")
+@pytest.mark.parametrize("form", ["parameters", "tuple", "returned group", "returned task", "large", "large returned"])
+def test_replay_checks_the_results_of_an_unfinished_workflow(
+    broker: Any, monkeypatch: pytest.MonkeyPatch, form: str
+) -> None:
+    def build(field: str) -> tuple[App, Any]:
+        app, (Parsed, value) = App(), build_dataclass(field)
+
+        @app.task(name="parse", delay=5)
+        def parse() -> Parsed:  # type: ignore[valid-type]
+            return value  # type: ignore[no-any-return]
+
+        late, early = parse.options(delay=3600).task(), parse.task()
+
+        @app.task(name="compare")
+        def compare(first: Parsed, second: Parsed) -> None: ...  # type: ignore[valid-type]
+
+        @app.task(name="pair")
+        def pair(both: tuple[Parsed, Parsed]) -> None: ...  # type: ignore[valid-type]
+
+        @app.task(name="split")
+        def split() -> Workflow[list[Parsed]]:  # type: ignore[valid-type]
+            return group([late, early])
+
+        @app.task(name="delegate", queue="later")
+        def delegate() -> Workflow[Parsed]:  # type: ignore[valid-type]
+            return early
+
+        def submit_parameters() -> None:
+            inputs = [After(late.submit().id, result_to="first"), After(early.submit().id, result_to="second")]
+            broker.client.submit("compare", b"{}", content_type="application/json", depends_on=inputs)
+
+        forms = {"parameters": submit_parameters, "returned task": delegate.submit}
+        other = split.submit if "returned" in form else group([late, early], failed="skip").then(pair).submit
+        return app, forms.get(form, other)
+
+    (old, submit), (new, _) = build("flagged"), build("flags")
+    broker.run(old, queues=["default"])
+    worker = broker.run(old, queues=["later"])
+    submit()
+    broker.advance(2)
+    worker.stop()
+    broker.advance(10)
+    if "large" in form:
+        monkeypatch.setattr(limits, "INPUTS_MAX", 1)
+    results = [replay(broker, monkeypatch, app) for app in (old, new)]
+    assert [result.exit_code for result in results] == [int("large" in form), 1]
+    assert (" unchecked: " if "large" in form else " pauses: ") in results[1].stdout
 
 
 @pytest.mark.roles(app="operator", reason="runs `tq replay`")
@@ -398,7 +627,7 @@ def test_the_outage_of_a_pool_hands_no_new_task_to_old_code(broker: Any, monkeyp
 
 
 @pytest.mark.roles(app="operator", reason="purges tasks")
-def test_hashes_survive_a_restart_of_the_cluster_and_are_purged_with_the_child() -> None:
+def test_hashes_survive_a_restart_of_the_cluster_and_are_purged_with_their_tasks() -> None:
     runs: list[str] = []
     old, new = Release("old", runs), Release("new", runs, field="flags", has_scan=True)
     with cluster(3) as simulation:
@@ -414,7 +643,7 @@ def test_hashes_survive_a_restart_of_the_cluster_and_are_purged_with_the_child()
         def count_rows() -> int:
             return len(list(scan_rows(runtime.broker(runtime.leader()).txn, Table.KEYS, keys.expected_result())))
 
-        assert count_rows() == 1
+        assert count_rows() == 2
         simulation.client.purge(handle.id)
         simulation.client.purge(*[task.id for task in simulation.client.list_all(type="parse")])
         assert count_rows() == 0

@@ -6,13 +6,19 @@ loop over such an iterable starts from the beginning, as it would with a list.
 """
 
 from collections import abc
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from tq.app.workflows.result_conversion import MemberResult, ResultConverter, iter_member_results
+from tq.app.workflows.result_conversion import (
+    MemberResult,
+    ResultConverter,
+    ignoring_missing_results,
+    is_undecodable,
+    iter_member_results,
+)
+from tq.app.workflows.unreadable_results import has_paused_at_streamed_input, pause_at_streamed_input
 from tq.attempt.inputs import INPUT_ID, INPUT_PARAMETER, INPUT_STATE, GroupAssembler, Inputs, Rows
-from tq.calls.definition import BadArguments, needs_newer_code
 from tq.calls.nodes import ResultParameter
 from tq.errors import InvalidRequest
 from tq.model.enums import GROUP, PURGED
@@ -44,9 +50,11 @@ class ParentResults:
         assert inputs is not None, "only a task with inputs binds results to parameters"
         parameter = self._find_iterable_parameter(inputs)
         if parameter is not None:
-            return self._bind_iterable(
-                parameter, RestartableIterable(lambda: self._iter_items(inputs, iter_pages(context), parameter))
-            )
+            items = RestartableIterable(lambda: self._iter_items(context, inputs, parameter))
+            if has_paused_at_streamed_input(context):
+                for _item in items:
+                    pass
+            return self._bind_iterable(parameter, items)
         fetch_all_inputs(context)
         return self.bind_all(inputs)
 
@@ -56,9 +64,11 @@ class ParentResults:
         assert inputs is not None, "only a task with inputs binds results to parameters"
         parameter = self._find_iterable_parameter(inputs)
         if parameter is not None:
-            return self._bind_iterable(
-                parameter, AsyncRestartableIterable(lambda: self._aiter_items(context, inputs, parameter))
-            )
+            items = AsyncRestartableIterable(lambda: self._aiter_items(context, inputs, parameter))
+            if has_paused_at_streamed_input(context):
+                async for _item in items:
+                    pass
+            return self._bind_iterable(parameter, items)
         await afetch_all_inputs(context)
         return self.bind_all(inputs)
 
@@ -75,15 +85,16 @@ class ParentResults:
         assembler = GroupAssembler(lambda row, _depth: inputs.parse_parent(row))
         async for rows in aiter_pages(context):
             for member in assembler.add(_apply_failure_policy(parameter, rows)):
-                yield self._convert_item(member, parameter)
+                yield self._convert_item(context, member, parameter)
         for member in assembler.finish():
-            yield self._convert_item(member, parameter)
+            yield self._convert_item(context, member, parameter)
 
-    def _iter_items(self, inputs: Inputs, pages: Iterable[Rows], parameter: ResultParameter) -> Iterator[Any]:
-        for member in iter_member_results(inputs, (_apply_failure_policy(parameter, rows) for rows in pages)):
-            yield self._convert_item(member, parameter)
+    def _iter_items(self, context: AttemptContext, inputs: Inputs, parameter: ResultParameter) -> Iterator[Any]:
+        pages = (_apply_failure_policy(parameter, rows) for rows in iter_pages(context))
+        for member in iter_member_results(inputs, pages):
+            yield self._convert_item(context, member, parameter)
 
-    def _convert_item(self, member: MemberResult, parameter: ResultParameter) -> Any:
+    def _convert_item(self, context: AttemptContext, member: MemberResult, parameter: ResultParameter) -> Any:
         """Convert the result of one group member to ``T``, for a parameter that is declared as ``Iterable[T]``."""
         try:
             with _errors_for_argument(parameter.name):
@@ -91,8 +102,7 @@ class ParentResults:
                 iterable_shape = self._converter.list_shapes(self._hints[parameter.name])[0]
                 return self._converter.convert_member(member, iterable_shape.item_types[0])
         except InvalidRequest as error:
-            if needs_newer_code(error):
-                raise BadArguments(error) from error
+            pause_at_streamed_input(context, error)
             raise
 
     def _find_iterable_parameter(self, inputs: Inputs) -> ResultParameter | None:
@@ -116,6 +126,14 @@ class ParentResults:
                     arguments[name] = self._convert_argument(results, parameter)
         return arguments
 
+    def check_available(self, inputs: Inputs) -> None:
+        """Raise the error for a result that cannot be decoded, even if other parents are unfinished."""
+        for index, parameter in enumerate(map(ResultParameter.parse, inputs.parameters)):
+            if parameter.name:
+                rows = [row for row in inputs.rows if row[INPUT_PARAMETER] == index]
+                with ignoring_missing_results():
+                    self._convert_argument(list(iter_member_results(inputs, [rows])), parameter)
+
     def _convert_argument(self, results: list[MemberResult], parameter: ResultParameter) -> Any:
         """Convert the results for one parameter to its declared type.
 
@@ -128,10 +146,15 @@ class ParentResults:
             return self._converter.convert(results, hint)
         try:
             return self._converter.convert(results[0], hint)
-        except InvalidRequest:
+        except InvalidRequest as error:
             if not self._converter.list_shapes(hint):
                 raise
-            return self._converter.convert(results, hint)
+            try:
+                return self._converter.convert(results, hint)
+            except InvalidRequest:
+                if is_undecodable(error):  # A tuple's error would only report the number of results.
+                    raise error from error.__cause__
+                raise
 
 
 def _apply_failure_policy(parameter: ResultParameter, rows: Rows) -> Rows:

@@ -6,6 +6,7 @@ declared type allows that.
 """
 
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from tq.attempt.inputs import GroupAssembler, Inputs, Parent, Rows
@@ -55,7 +56,7 @@ class ResultConverter:
             if result.error is None or not _accepts_error(hint):
                 return self._decode_result(result, hint)
             return result.error
-        last_error = InvalidRequest("receives the results of a group, but is not declared as a list")
+        last_error = _undecodable_error("receives the results of a group, but is not declared as a list")
         for shape in self.list_shapes(hint):
             try:
                 return self._convert_list(result, shape)
@@ -101,17 +102,40 @@ class ResultConverter:
         # A task that returns None may store an empty result without a content type.
         if not parent.result and not parent.content_type:
             return None
-        try:
-            with passing_on():
-                return self.decoder.decode(parent.result, parent.content_type, hint)
-        except InvalidRequest as error:
-            message = f"{prefix}, which cannot be deserialized: {error.message}"
-            raise InvalidRequest(message, detail={"is_undecodable": True}) from error
+        with decoding_result(prefix):
+            return self.decoder.decode(parent.result, parent.content_type, hint)
+
+
+@contextmanager
+def decoding_result(prefix: str) -> Iterator[None]:
+    """Turn a codec's rejection of another task's result into an error for which ``is_undecodable`` is true."""
+    try:
+        with passing_on():
+            yield
+    except OSError:  # The codec may depend on a service, so a retry may help.
+        raise
+    except Exception as error:  # A custom codec or a validator can raise anything.
+        reason = error.message if isinstance(error, InvalidRequest) else f"{type(error).__name__}: {error}"
+        raise _undecodable_error(f"{prefix}, which cannot be deserialized: {reason}") from error
+
+
+def _undecodable_error(message: str) -> InvalidRequest:
+    return InvalidRequest(message, detail={"is_undecodable": True})
 
 
 def is_undecodable(error: BaseException | None) -> bool:
     """Return whether the error or a cause of it rejects a result that exists, so that other code might accept it."""
     return isinstance(error, InvalidRequest) and (error.detail.get("is_undecodable") or is_undecodable(error.__cause__))
+
+
+@contextmanager
+def ignoring_missing_results() -> Iterator[None]:
+    """Suppress the conversion errors that do not depend on the code, such as that for an unfinished task."""
+    try:
+        yield
+    except InvalidRequest as error:
+        if is_undecodable(error):
+            raise
 
 
 def _accepts_error(hint: Any) -> bool:

@@ -193,9 +193,21 @@ def pause_unless_skipped(step_log: StepLog, key: bytes, name: str, error: Except
 
     ``key`` identifies the value within the task, ``name`` is displayed, and ``error`` is the codec's exception.
     """
-    history = step_log.history
-    if history.unreadable_notes.get(key) not in history.skipped_rows:
+    if not is_skipped(step_log, key):
         _pause(step_log, Cause.UNREADABLE_INPUT, key, name, error)
+
+
+def note_unreadable_input(step_log: StepLog, key: bytes, name: str, error: Exception) -> None:
+    """Like ``pause_unless_skipped``, but only set ``step_log.divergence``, because other tasks share the handler."""
+    if not is_skipped(step_log, key):
+        with step_log.writer.lock:
+            step_log.divergence = _describe_value(step_log, Cause.UNREADABLE_INPUT, key, name, error)
+        warn_unreadable_value(step_log.context, name, error)
+
+
+def is_skipped(step_log: StepLog, key: bytes) -> bool:
+    """Return whether an operator has resolved the pause at a value with ``skip``."""
+    return step_log.history.unreadable_notes.get(key) in step_log.history.skipped_rows
 
 
 def pause_at_stored_outcome(step_log: StepLog, key: bytes, name: str, error: Exception) -> NoReturn:
@@ -205,8 +217,7 @@ def pause_at_stored_outcome(step_log: StepLog, key: bytes, name: str, error: Exc
 
 def pause_at_changed_value(step_log: StepLog, key: bytes, name: str, problem: str) -> None:
     """Pause the task at a value that a replay cannot reproduce, or return if an operator has accepted that."""
-    history = step_log.history
-    if history.unreadable_notes.get(key) in history.skipped_rows:
+    if is_skipped(step_log, key):
         return
     with step_log.writer.lock:
         step_log.check_open()
@@ -227,9 +238,12 @@ def ensure_note(step_log: StepLog, key: bytes, name: str, *, is_bug: bool = Fals
 def _pause(step_log: StepLog, cause: Cause, key: bytes, name: str, error: Exception) -> NoReturn:
     with step_log.writer.lock:
         step_log.check_open()
-        position = ensure_note(step_log, key, name)
-        # The error's message can quote a decrypted value, so only the worker's log has it.
-        step_log.pause(Divergence(position, name, (), cause, detail=type(error).__qualname__))
+        step_log.pause(_describe_value(step_log, cause, key, name, error))
     if not step_log.is_dry_run:
         warn_unreadable_value(step_log.context, name, error)
     raise Stopped
+
+
+def _describe_value(step_log: StepLog, cause: Cause, key: bytes, name: str, error: Exception) -> Divergence:
+    # The error's message can quote a decrypted value, so only the worker's log has it.
+    return Divergence(ensure_note(step_log, key, name), name, (), cause, detail=type(error).__qualname__)

@@ -147,8 +147,8 @@ class Relay:
 
     def forward(self, fence: int, number: int | None, request: Request | OfferStep) -> None:
         attempt, done = self._attempt, None if number is None else partial(self.reply, number)
-        # Each item of a batch has its own dependency results.
-        candidates = attempt.items if attempt.items and type(request) is FetchPage else [attempt]
+        # Each item of a batch has its own dependency results, and its own history if it pauses at one of them.
+        candidates = attempt.items if attempt.items and type(request) in (FetchPage, AppendSteps) else [attempt]
         context = next((each.context for each in candidates if each.fence == fence), None)
         if context is not None and isinstance(request, Progress):
             context.side_state.progress = request
