@@ -9,7 +9,7 @@ If an attempt fails with an error for which it has received True, the next attem
 """
 
 import math
-from typing import Final
+from typing import Any, Final
 
 from tq import limits
 from tq.attempt.backoff import Backoff, Decision, Delays
@@ -22,6 +22,7 @@ from tq.model.enums import FAIL, HOOK_HEADER, STEP_HEADER
 from tq.model.reports import FailureFacts
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.util.error_chain import find_cause_ids
+from tq.util.event_loop import current_loop_task
 from tq.util.running_task import CURRENT_STEP, is_in_durable_function
 from tq.verdicts import parts_of
 lazy from tq.durable.operations.step_tries import NEXT_TRY
@@ -253,8 +254,11 @@ def _recall_or_decide(context: DurableContext, log: StepLog, error: BaseExceptio
         if answer:
             promised = log.errors.promised
             promised[key] = error
+            if not log.is_main_branch() and hasattr(task := current_loop_task(), "done"):
+                log.promised_branches[key] = task
             if len(promised) > DECISIONS_MAX:
-                del promised[next(iter(promised))]
+                log.promised_branches.pop(oldest := next(iter(promised)), None)
+                del promised[oldest]
         is_open = not (log.is_closed or log.sequencer.is_stopped or log.sequencer.is_verifying_code)
         if answer != stored and is_open and not context.cancelled:
             log.append_if_room(step_record.encode_retry_answer(key, answer))
@@ -267,5 +271,17 @@ def _expire_answers(log: StepLog, error: BaseException) -> None:
         errors = log.errors
         # A step that fails in `except` has the handled error as its context, although the function has moved on.
         cause_ids = find_cause_ids(error, includes_contexts=not errors.pending, includes_suppressed=not errors.pending)
-        errors.unhandled_keys |= {key: None for key, promised in errors.promised.items() if id(promised) in cause_ids}
+        for key, promised in errors.promised.items():
+            if id(promised) in cause_ids or _may_raise(log.promised_branches.get(key), promised):
+                errors.unhandled_keys[key] = None
         errors.promised.clear()  # The tracebacks keep the function's locals alive.
+        log.promised_branches.clear()
+
+
+def _may_raise(task: Any, error: BaseException) -> bool:
+    """Return whether an asyncio task has raised an error, or was cut off. ``gather`` passes on only the first error."""
+    if task is None:
+        return False
+    if not task.done() or task.cancelled():
+        return True
+    return (raised := task.exception()) is not None and id(error) in find_cause_ids(raised)

@@ -1,5 +1,7 @@
 """``will_retry`` is binding, includes a step's tries, and has the same answer in a replay."""
 
+import asyncio
+
 import pytest
 import trio
 
@@ -220,6 +222,44 @@ def test_concurrent_branches_receive_their_own_answers(broker):
             nursery.start_soon(notify, 0)
 
     assert (run(broker, remind).state, sorted(mails)) == ("completed", [0, 1])
+
+
+@pytest.mark.parametrize("form", ["gather", "slow sibling", "task group", "collected"])
+def test_each_asyncio_branch_reaches_its_fallback_after_a_step(broker, form):
+    effects = []
+
+    @step(name="sms")
+    async def sms(user: int) -> None:
+        raise ConnectionError
+
+    @step(name="note")
+    async def note(what: str, user: int) -> None:
+        await asyncio.sleep(user if form == "slow sibling" else 0)
+        effects.append((what, user))
+
+    async def notify(user: int) -> None:
+        try:
+            await sms(user)
+        except ConnectionError as error:
+            answer = current().will_retry(error)
+            await note("audit", user)
+            if answer:
+                raise
+            await note("mail", user)
+
+    @App(runtime="asyncio").durable_task(name="remind", retry=THRICE)
+    async def remind() -> None:
+        if form == "task group":
+            async with asyncio.TaskGroup() as tasks:
+                for user in range(2):
+                    tasks.create_task(notify(user))
+        else:
+            for error in await asyncio.gather(notify(0), notify(1), return_exceptions=form == "collected"):
+                if error is not None:
+                    raise error
+
+    assert run(broker, remind, 60).state == "completed"
+    assert sorted(effects) == [(what, user) for what in ("audit", "mail") for user in range(2)]
 
 
 def test_a_manual_retry_asks_again(broker):
