@@ -348,7 +348,8 @@ def _classify(history: ExportedHistory, step_log: StepLog, outcome: AttemptOutco
     """Return the verdict of a dry run, with the reason if it is not OK.
 
     ``outcome`` is how the task function ended, or None if the replay timed out. The replay of a task that
-    originally failed (a dead task) may fail again, which counts as OK.
+    originally failed (a dead task) may fail again, which counts as OK. So does a step's stored, final error, which
+    every retry raises again whatever its release.
     """
     if step_log.divergence is not None:
         message = Divergence(*step_log.divergence.to_body()).describe()
@@ -364,8 +365,10 @@ def _classify(history: ExportedHistory, step_log: StepLog, outcome: AttemptOutco
     was_called = step_log.context.codec is not None
     # MISMATCHED is a failure that a worker with another version of the app might not have.
     if kind in (FAIL, MISMATCHED):
-        error_type, message, _traceback = FailureBody.decode(body).error
-        if not (was_called and history.state == "dead"):
+        failure = FailureBody.decode(body)
+        error_type, message, _traceback = failure.error
+        is_stored = failure.facts is not None and failure.facts.is_replayed
+        if not (was_called and (is_stored or history.state == "dead")):
             return ReplayStatus.FAILS, f"{error_type.rpartition('.')[2]}: {message}"
     elif not was_called:
         return ReplayStatus.UNCHECKED, "the function was not called. A newer version of tq may have written the history"

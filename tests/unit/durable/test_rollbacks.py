@@ -14,6 +14,7 @@ import pytest
 
 from tests.unit.cli.fake import run
 from tq import After, App, Finished, JsonCodec, Workflow, group, limits, sleep, step
+from tq.broker.handlers.reads import ReadHandlers
 from tq.model import result_hashes
 from tq.serialization.type_hashes import hash_result_type
 from tq.statemachine.table_scan import scan as scan_rows
@@ -532,6 +533,24 @@ def test_replay_checks_the_results_of_an_unfinished_workflow(
     results = [replay(broker, monkeypatch, app) for app in (old, new)]
     assert [result.exit_code for result in results] == [int("large" in form), 1]
     assert (" unchecked: " if "large" in form else " pauses: ") in results[1].stdout
+
+
+@pytest.mark.roles(app="operator", reason="runs `tq replay`")
+@pytest.mark.parametrize(("form", "code"), [("plain", 0), ("returned", 1)])
+def test_replay_reports_a_returned_workflow_that_an_older_broker_omits(
+    broker: Any, monkeypatch: pytest.MonkeyPatch, form: str, code: int
+) -> None:
+    add_inputs = ReadHandlers._add_inputs
+
+    def add_fewer(self: Any, requester: Any, task: Any) -> int:
+        size_bytes = add_inputs(self, requester, task)
+        del task["workflow_results"]
+        return size_bytes
+
+    monkeypatch.setattr(ReadHandlers, "_add_inputs", add_fewer)
+    old, _new, _id = begin_receiver(broker, form, [])
+    result = replay(broker, monkeypatch, old)
+    assert (result.exit_code, " unchecked: " in result.stdout) == (code, bool(code))
 
 
 @pytest.mark.roles(app="operator", reason="runs `tq replay`")

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -185,6 +186,36 @@ def test_hook_may_read_its_tasks_values_in_a_replay_with_a_client() -> None:
     loaded = LoadedApp(app.handlers, app.worker_middleware, app.resources, app)
     with read_only(loaded, reader):
         assert replay_history(loaded, history).status is ReplayStatus.OK
+
+
+@pytest.mark.parametrize("ending", ["raise", "wrap", "bug"])
+def test_a_retrying_task_may_raise_the_final_error_of_a_step(ending: str) -> None:
+    app, is_changed = App(), False
+
+    @step(name="call")
+    def call() -> None:
+        raise ConnectionError
+
+    @app.durable_task(name="bill")
+    def bill() -> None:
+        try:
+            call()
+        except ConnectionError as error:
+            charge(1)
+            if is_changed and ending == "bug":
+                raise NameError("typo") from None
+            if ending == "wrap":
+                raise OSError from error
+            raise
+
+    with memory_broker() as broker:
+        broker.run(app)
+        id = bill.submit().id
+        broker.advance(0.2)
+        history, is_changed = broker.client.export_history(id), True
+    assert history["state"] == "scheduled"
+    with pytest.raises(AssertionError, match="typo") if ending == "bug" else nullcontext():
+        assert_replays(app, history)
 
 
 def test_changed_parameters_and_unknown_types_are_reported() -> None:

@@ -6,12 +6,12 @@ from tq.app.workflows.result_conversion import is_undecodable
 from tq.attempt.outcomes import outcome_of_error
 from tq.durable.operations.pauses import is_skipped, note_unreadable_input, pause_unless_skipped
 from tq.durable.operations.submit_records import record_early_submissions
-from tq.durable.run import aload_history, load_history, stopping_outcome
 from tq.errors import InvalidRequest
 from tq.model.divergence import INPUT_KEY, STREAMED_INPUT_KEY
 from tq.protocol.outcomes import AttemptOutcome
 from tq.verdicts import Fatal
 from tq.worker.context import AttemptContext
+lazy from tq.durable.run import aload_history, load_history, stopping_outcome
 
 _SOURCE: Final = "the preceding task"
 
