@@ -195,6 +195,12 @@ def test_a_parent_with_unread_children_stays_with_their_release(
     assert deploy(broker, old, new, old).result(timeout=300) == "old"
 
 
+def test_a_parent_reaches_its_release_among_other_fallback_workers(broker: Any) -> None:
+    old = build_parent("old", "flagged", "handle", has_scan=False, delays=(15,))
+    new, *others = (build_parent(name, name, "handle", has_scan=True, delays=(15,)) for name in ("new", "a", "b"))
+    assert deploy(broker, old, new, *others * 3, old).result(timeout=300) == "old"
+
+
 @pytest.mark.parametrize(("form", "field"), [("handle", "flagged"), ("read", "more")])
 def test_a_parent_moves_if_no_unread_child_has_another_type(broker: Any, form: str, field: str) -> None:
     old = build_parent("old", "flagged", form, has_scan=False, delays=(1,))

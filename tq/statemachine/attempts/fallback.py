@@ -12,8 +12,8 @@ exception. A fallback worker claims only these tasks:
 
 Two fallback workers can run different releases. A task that one of them cannot replay therefore gets a *route*, which
 leads to the next one in the order of the session IDs. Beyond ``ROUTES`` workers, several share a route:
-those that return the same type for the task, unless they all do. A route can then lead a child to the release whose
-result its parent can read (``durable/result_types.py``).
+those with the same result types, unless they all have them. If that leaves too many groups, only the task's own result
+type counts. A route can then lead a parent or child to the release that it needs (``durable/result_types.py``).
 
 A deploy that keeps no type at all looks like an outage of an app that shares its queue with another app. A fallback
 worker then takes only the tasks that continue earlier work: those with steps, and those with inputs, which include all
@@ -25,6 +25,7 @@ A fallback session has no manifest, schedules, hooks or batch rules, and only of
 """
 
 from collections.abc import Callable, Container, Iterable, Mapping
+from functools import cached_property
 from itertools import chain
 from typing import Final
 
@@ -66,6 +67,10 @@ class FallbackWorker:
     maybe_withdrawn: frozenset[str]
     result_hashes: Mapping[str, str]
 
+    @cached_property
+    def all_hashes(self) -> str:
+        return "".join(sorted(self.result_hashes.values()))
+
     def serves(self, queue: str, type_: str) -> bool:
         return queue in self.queues and type_ in self.types
 
@@ -102,9 +107,13 @@ class FallbackIndex:
     def _list_routes(self, queue: str, type_: str) -> list[list[bytes]]:
         """Return the fallback sessions of each route, beginning with route 1."""
         serving = self.list_serving(queue, type_)
+        sharing = {id: self.workers[id] for id in serving} if len(serving) > ROUTES else {}
+        has_few_releases = len({worker.all_hashes for worker in sharing.values()}) <= ROUTES
         by_result: dict[str | None, list[bytes]] = {}
-        for id in serving if len(serving) > ROUTES else ():
-            by_result.setdefault(self.workers[id].result_hashes.get(type_), []).append(id)
+        for id, worker in sharing.items():
+            by_result.setdefault(worker.all_hashes if has_few_releases else worker.result_hashes.get(type_), []).append(
+                id
+            )
         units = list(by_result.values()) if len(by_result) > 1 else [[id] for id in serving]
         return [list(chain(*units[start::ROUTES])) for start in range(min(len(units), ROUTES))]
 
