@@ -12,8 +12,8 @@ exception. A fallback worker claims only these tasks:
 
 Two fallback workers can run different releases. A task that one of them cannot replay therefore gets a *route*, which
 leads to the next one in the order of the session IDs. Beyond ``ROUTES`` workers, several share a route:
-those that return the same type for the task, unless they all do. A route can then lead a child to the release whose
-result its parent can read (``durable/result_types.py``).
+those with the same result types, unless they all have them. If that leaves too many groups, only the task's own result
+type counts. A route can then lead a parent or child to the release that it needs (``durable/result_types.py``).
 
 A deploy that keeps no type at all looks like an outage of an app that shares its queue with another app. A fallback
 worker then takes only the tasks that continue earlier work: those with steps, and those with inputs, which include all
@@ -24,7 +24,8 @@ A fallback session has no manifest, schedules, hooks or batch rules, and only of
 (``limits/limit_changes.py``). It therefore neither changes nor retires a declaration.
 """
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
+from functools import cached_property
 from itertools import chain
 from typing import Final
 
@@ -66,6 +67,10 @@ class FallbackWorker:
     maybe_withdrawn: frozenset[str]
     result_hashes: Mapping[str, str]
 
+    @cached_property
+    def all_hashes(self) -> str:
+        return "".join(sorted(self.result_hashes.values()))
+
     def serves(self, queue: str, type_: str) -> bool:
         return queue in self.queues and type_ in self.types
 
@@ -102,19 +107,23 @@ class FallbackIndex:
     def _list_routes(self, queue: str, type_: str) -> list[list[bytes]]:
         """Return the fallback sessions of each route, beginning with route 1."""
         serving = self.list_serving(queue, type_)
+        sharing = {id: self.workers[id] for id in serving} if len(serving) > ROUTES else {}
+        has_few_releases = len({worker.all_hashes for worker in sharing.values()}) <= ROUTES
         by_result: dict[str | None, list[bytes]] = {}
-        for id in serving if len(serving) > ROUTES else ():
-            by_result.setdefault(self.workers[id].result_hashes.get(type_), []).append(id)
+        for id, worker in sharing.items():
+            by_result.setdefault(worker.all_hashes if has_few_releases else worker.result_hashes.get(type_), []).append(
+                id
+            )
         units = list(by_result.values()) if len(by_result) > 1 else [[id] for id in serving]
         return [list(chain(*units[start::ROUTES])) for start in range(min(len(units), ROUTES))]
 
-    def find_result_route(self, session: Session, queue: str, type_: str, expected: str) -> int | None:
-        """Return the route to a worker that has the hash ``expected``, if it returns another type than ``session``."""
-        own = session.result_hashes.get(type_)
-        for route, ids in enumerate(self._list_routes(queue, type_) if own else (), 1):
-            for hashes in () if session.id in ids else [self.workers[id].result_hashes for id in ids]:
-                if expected in hashes.values() and hashes.get(type_) != own:
-                    return route
+    def find_result_route(
+        self, session: bytes, queue: str, type_: str, fits: Callable[[Mapping[str, str]], bool]
+    ) -> int | None:
+        """Return a route that leads away from ``session``, to a worker whose result hashes satisfy ``fits``."""
+        for route, ids in enumerate(self._list_routes(queue, type_), 1):
+            if session not in ids and any(fits(self.workers[id].result_hashes) for id in ids):
+                return route
         return None
 
     def choose_route(self, session: bytes, queue: str, type_: str, handovers: int) -> int | None:
@@ -139,6 +148,10 @@ class FallbackIndex:
             return True
         return bool(lane & (NEEDS_STEPS | NEEDS_INPUTS)) and type_ in worker.maybe_withdrawn
 
+    def may_claim_lane(self, session: bytes, queue: int, lane: int) -> bool:
+        """Like ``may_claim``, given the numbers of a queue and of an ordinary lane."""
+        return self.may_claim(session, self._queues.names[queue], self._types.names[type_of(lane)], lane)
+
     def is_reserved(self, queue: str, type_: str, lane: int) -> bool:
         """Return whether a lane's tasks go to a fallback worker."""
         return any(
@@ -156,11 +169,8 @@ class FallbackIndex:
         for queue in queues:
             ordinary = (lane for lane in self._ready_index.lanes_by_queue.get(queue, ()) if not lane & NEEDS_LIMITS)
             bases = (lane.base for lane in self._gated_lanes.by_queue.get(queue, {}).values())
-            name = self._queues.names[queue]
             selected.update(
-                lane
-                for lane in chain(ordinary, bases)
-                if lane in lanes and self.may_claim(session, name, self._types.names[type_of(lane)], lane)
+                lane for lane in chain(ordinary, bases) if lane in lanes and self.may_claim_lane(session, queue, lane)
             )
         return selected
 
