@@ -7,6 +7,7 @@ Outside headers, a message such as "This field is required." is not masked under
 """
 
 import re
+from functools import lru_cache
 from itertools import starmap
 from typing import Any, Final
 
@@ -42,12 +43,13 @@ _DATA_ENTRY: Final = "|".join(
 _ENTRY: Final = rf"""((?:{_QUOTED_NAME}: ?\[?|{_PAIR_START}{_QUOTED_NAME}, ?)b?(\\?['"]))(?:(?!\2)\\?.)+"""
 # A word of a sentence, as in "api-key: authentication failed". Generated keys have digits, mix cases or are longer.
 _PROSE_WORD: Final = r"(?-i:[A-Za-z][a-z]{1,17})[.:]*(?![\w.~+/=:|-])"
+_KEY_VALUE: Final = rf"(?!{_PROSE_WORD})[\w.~+/=:|-]{{12,}}"
 _LINES: Final = (
     # A header line, as in a `curl` command.
     r"(authorization: ?)(?:(?:bearer|basic|token) [\w.~+/=:|-]{8,}|(?:[\w-]{1,20} )?[\w.~+/=:|-]{32,})",
     r"(authorization: ?)(?:digest|oauth|aws4-hmac-sha256) \w+=[^\r\n'\\]+",
     r"""(cookie: ?)[\w.-]+=(?:[^\r\n'"\\]|(?<==)"[^"\r\n]*")*""",
-    rf"((?:{_KEY_NAME}|apikey): ?)(?!{_PROSE_WORD})[\w.~+/=:|-]{{12,}}",
+    rf"((?:{_KEY_NAME}|apikey): ?){_KEY_VALUE}",
 )
 _NAME_ENDINGS: Final = ("authorization", "cookie", "apikey", "-key", "-token", "-secret", "csrftoken")
 
@@ -110,11 +112,18 @@ def has_credential(name: str, value: Any) -> bool:
 
 
 def _is_named_credential(name: str, text: str) -> bool:
+    pattern = _find_value_pattern(name)
+    return pattern is not None and re.match(pattern, text, re.IGNORECASE) is not None
+
+
+@lru_cache(maxsize=1_024)
+def _find_value_pattern(name: str) -> str | None:
+    """Return how a value with this name starts if it is a credential, or None if the name is harmless."""
     header = _WORD_BOUNDARY.sub("-", name).lower()
     last_word = header.rpartition("-")[2].removesuffix("s")
     if last_word in _PASSWORD_WORDS or is_credential_header(f"x-{header}"):
-        return True
-    return last_word in _AMBIGUOUS_WORDS and _contains_credential(f"api-key: {text}")
+        return ""
+    return _KEY_VALUE if last_word in _AMBIGUOUS_WORDS else None
 
 
 def _contains_credential(text: str) -> bool:

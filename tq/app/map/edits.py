@@ -19,6 +19,7 @@ from collections import ChainMap, UserDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import date, time, timedelta
+from fractions import Fraction
 from functools import cached_property, lru_cache, partial
 from hashlib import sha256
 from numbers import Number
@@ -31,7 +32,7 @@ from tq.serialization.layouts import LAYOUTS
 from tq.util.credentials import has_credential
 
 DEPTH_MAX: Final = 50
-_PRINTABLE: Final = (Number, type(None), PurePath, date, time, timedelta, UUID, range)
+_PRINTABLE: Final = (Number, type(None), PurePath, date, time, timedelta, UUID)
 _MAPPINGS: Final = (dict, MappingProxyType, ChainMap, UserDict, frozendict)
 _MISSING = sentinel("_MISSING")
 _CREDENTIAL_SYNTAX: Final = re.compile(r"""[:=]|['"],|tql?_""")  # A header, a URL, a parameter, a pair or tq's own key.
@@ -59,7 +60,7 @@ def _collect(name: str, function: Any, parts: dict[str, str]) -> None:
         if inspect.isfunction(value) and value.__globals__ is function.__globals__:
             _collect(used, value, parts)
         elif used.isupper() and isinstance(value, str | int | float | tuple) and not has_credential(used, value):
-            with suppress(TypeError):
+            with suppress(TypeError, ValueError):  # JSON has a limit on an integer's digits.
                 parts[used] = json.dumps(value)
 
 
@@ -139,7 +140,9 @@ class _Reader:
         cls: Any = type(value)  # `isinstance` would evaluate a lazy proxy.
         if cls is str:
             return repr(_without_credentials(name, value))
-        if cls in (int, float):
+        if cls is int:
+            return hex(value)  # `str` has a limit on digits.
+        if cls is float:
             return str(value)
         if issubclass(cls, enum.Enum):
             return f"{value.name}={self._describe(name, value.value, parents)}"
@@ -149,6 +152,10 @@ class _Reader:
             return repr(_without_credentials(name, value.decode("latin-1")))
         if issubclass(cls, str):
             return repr(_without_credentials(name, str.__str__(value)))
+        if issubclass(cls, (int, Fraction)):
+            return f"{value.numerator:x}/{value.denominator:x}"
+        if cls is range:
+            return f"{value.start:x}:{value.stop:x}:{value.step:x}"
         if issubclass(cls, _PRINTABLE):
             return str(value)
         if id(value) in parents or len(parents) > DEPTH_MAX:

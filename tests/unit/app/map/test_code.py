@@ -1,8 +1,10 @@
 """A map never returns the results of a function that has been edited since."""
 
+import os
 import runpy
 import sqlite3
 from contextlib import closing
+from unittest.mock import patch
 
 import pytest
 
@@ -60,7 +62,7 @@ def test_other_edit_must_be_accepted_once(run, old, new):
 
 
 GLOBALS = """
-import argparse, collections, dataclasses, enum, functools, os, pathlib, re, string, sys, threading, types
+import argparse, collections, dataclasses, enum, fractions, functools, os, pathlib, re, string, sys, threading, types
 from tq import App
 app = App()
 {definition}
@@ -98,6 +100,8 @@ EDITS = {
     "graph": ("nodes = [{'p': 'OLD'} for _ in range(20)]\nfor each in nodes: each['to'] = nodes[:]", "len(nodes)"),
     "shared parts": ("tree = ['OLD']\nfor _ in range(40): tree = [tree, tree]", "len(tree)"),
     "binary": ("blob = 'é OLD'.encode()", "len(blob)"),
+    "huge integer": ("BIG = 10**5_000 + ord('OLD'[0])", "BIG % 97"),
+    "huge parts": ("big = 10**5_000 + ord('OLD'[0])\nparts = [fractions.Fraction(big, 3), range(big)]", "len(parts)"),
     "cycle": ("parts = ['OLD']\nparts.append(parts)", "parts[0]"),
 }
 HARMLESS = {
@@ -138,6 +142,15 @@ def test_edit_of_a_global_conflicts(load, case):
     assert load(*EDITS[case], "old")() == first
     with pytest.raises(Conflict, match="uses `"):
         load(*EDITS[case], "new")()
+
+
+def test_global_that_differs_in_each_run_gets_a_remedy_that_works(load):
+    load("run_id = 'OLD'", "run_id", "old")()
+    with pytest.raises(Conflict, match=r"uses `run_id`.*differs in each run.*environment variable"):
+        load("run_id = 'OLD'", "run_id", "new")()
+    fixed = ("os.environ['TQ_TEST_RUN_ID'] = 'OLD'", "os.environ['TQ_TEST_RUN_ID']")
+    with patch.dict(os.environ):
+        assert load(*fixed, "new")(keep_results=True) == load(*fixed, "newer")() == ["old"]
 
 
 @pytest.mark.parametrize("case", HARMLESS)
