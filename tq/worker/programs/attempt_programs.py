@@ -9,20 +9,26 @@ from contextlib import suppress
 from typing import Any, Final
 
 import attrs
+lazy import psutil
 
 from tq.attempt.logger import get_log
 from tq.system import RealClock
 from tq.util.interrupt_safe import Event
 from tq.util.running_task import CURRENT_STEP
-from tq.verdicts import Snooze, Stopped
+from tq.verdicts import RetryAfter, Snooze, Stopped
 from tq.worker.context import AttemptContext
 from tq.worker.lifecycle.sweeper import KILL_POLLS, POLL_S, TERMINATE_POLLS, send_signal
 from tq.worker.programs import marks
+from tq.worker.programs.witness import OUTSIDE_SENDER, UNKNOWN_SENDER
 from tq.worker.programs.witness_client import WitnessClient
 
 CLEANUP_S: Final = 1.0  # How long a handler may use its programs after a cancellation or a drain.
 RETURN_DELAY_S: Final = 2  # A host gets this long to stop its worker, which would otherwise claim the task again.
 DRAIN_NOTICE_MS: Final = 3_000  # How long a child process waits to learn that a signal has reached its worker too.
+OWN_SIGNAL: Final = (
+    "a signal to the worker's process group ended a subprocess, and its sender may have been one of the task's own "
+    "programs. Start a script that runs `kill 0` with `start_new_session=True`."
+)
 _CLOCK: Final = RealClock()
 _ending: Final[dict[threading.Thread, AttemptPrograms]] = {}
 
@@ -131,12 +137,15 @@ class AttemptPrograms:
         self._own_senders.update(each.popen.pid for each in programs if each.popen and each.popen.pid in senders)
         if self._own_senders.issuperset(senders):  # Every further attempt would send the signal again.
             return
+        is_from_outside = all(map(_is_outsider, set(senders) - self._own_senders))
         if self._is_child and not self._wait_for_drain():
             for program in suspects:
                 program.signal_count = self._witness.count_signals()
             return
-        get_log().warning("task will run again, because a signal hit its subprocess", id=context.id, type=context.type)
         self.stop(is_urgent=True)
+        if not is_from_outside:  # The task may send it in every attempt, so this one has to count.
+            context.stop_with(RetryAfter(RETURN_DELAY_S, OWN_SIGNAL))
+        get_log().warning("task will run again, because a signal hit its subprocess", id=context.id, type=context.type)
         context.stop_with(Snooze(RETURN_DELAY_S))
 
     def _wait_for_drain(self) -> bool:
@@ -239,6 +248,16 @@ def stop_unless_unwinding() -> None:
     """Raise ``Stopped``, unless that would skip the rest of the cleanup after an interrupt or a cancellation."""
     if isinstance(sys.exception(), Exception | None):
         raise Stopped
+
+
+def _is_outsider(sender: int) -> bool:
+    """Return whether a signal's sender cannot be a program that has signalled its own group, as with ``kill 0``."""
+    if sender in (OUTSIDE_SENDER, UNKNOWN_SENDER):
+        return sender == OUTSIDE_SENDER
+    try:
+        return os.getpgid(sender) != os.getpgrp() or any(each.pid == sender for each in psutil.Process().parents())
+    except OSError, psutil.Error:  # The sender has exited.
+        return False
 
 
 def _peek_status(popen: subprocess.Popen[Any]) -> int | None:

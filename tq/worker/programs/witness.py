@@ -16,7 +16,8 @@ import sys
 QUERY = struct.Struct("QQ")  # The number of the query, and the index of a signal.
 RESPONSE = struct.Struct("Qq")  # The number of the query, and the process ID of that signal's sender.
 NO_SIGNAL = -1
-UNKNOWN_SENDER = 0
+UNKNOWN_SENDER = -2
+OUTSIDE_SENDER = 0  # A terminal, or a process outside the container.
 
 
 def main() -> None:

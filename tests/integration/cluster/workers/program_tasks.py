@@ -157,6 +157,15 @@ app.task(name="end_children", queue=QUEUE)(end_children)
 app.task(name="end_group", queue=QUEUE, executor="process")(end_children)
 
 
+@app.task(name="end_worker", queue=QUEUE)
+def end_worker(name: str) -> None:
+    """Run a script that signals its process group, and whose process ID tq cannot know."""
+    if name == "system":
+        os.system("kill 0")
+    else:
+        subprocess.call("sh -c 'kill 0'; true", shell=True)
+
+
 @app.task(name="unchanged", queue=QUEUE)
 def unchanged(name: str) -> list[object]:
     """Return what programs observe that could differ in a task."""

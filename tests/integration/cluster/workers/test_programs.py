@@ -114,6 +114,15 @@ def test_task_returns_if_a_signal_to_the_group_has_hit_its_program(rig: Rig, hos
     assert {info.attempt for name, info in infos.items() if name not in unharmed} == {0}
 
 
+@pytest.mark.parametrize(("host", "way"), [("worker", "system"), ("embedded", "nested")])
+def test_script_that_signals_its_group_uses_up_its_attempts(rig: Rig, host: str, way: str) -> None:
+    rig.start_host(host)
+    id = rig.submit("end_worker", way)
+    rig.worker.wait(WAIT_S)
+    info = rig.client.get(id)
+    assert (info.state, info.attempt, "start_new_session=True" in str(info.error)) == ("dead", 1, True)
+
+
 @pytest.mark.parametrize("host", CASES)
 def test_programs_end_before_a_shutdown_returns_their_tasks(rig: Rig, host: str) -> None:
     rig.start_host(host, drain_s=0)
