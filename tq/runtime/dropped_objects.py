@@ -1,6 +1,7 @@
 """What CPython reveals about an object while it frees it: that it was never awaited, and which statement dropped it.
 
-A finalizer cannot raise, so ``raise_after_statement`` does that for it.
+A finalizer cannot raise, so ``raise_after_statement`` does that for it. That needs the function's bytecode, because
+no event reveals that a statement is discarding its value, or that the next instruction is outside the current block.
 """
 
 import gc
@@ -8,9 +9,10 @@ import sys
 import warnings
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
+from inspect import getargvalues
 from itertools import batched, islice
 from opcode import opmap
-from types import CodeType, CoroutineType, FrameType
+from types import CodeType, CoroutineType, FrameType, FunctionType
 from typing import Any, Final, NamedTuple
 
 from tq.runtime.capability import Capability
@@ -26,6 +28,8 @@ _CALLS: Final = frozenset(opmap[name] for name in ("CALL", "CALL_KW", "CALL_FUNC
 class _Pending(NamedTuple):
     error: BaseException
     exit_lines: frozenset[int | None] | None  # None if the frame need not leave a block first.
+    with_lines: frozenset[int | None] = frozenset()  # The lines of the enclosing `with` statements.
+    is_exiting: bool = False  # Whether the frame is awaiting an `__aexit__` that receives the error.
 
 
 _pending: Final[dict[FrameType, _Pending]] = {}
@@ -68,6 +72,13 @@ def is_dropping_result(frame: FrameType) -> bool:
     return opcodes[-1] in (opmap["POP_TOP"], opmap["TO_BOOL"]) and opcodes[:-1].rstrip(b"\0")[-1] in _CALLS
 
 
+def will_discard(frame: FrameType) -> bool:
+    """Return whether the frame will discard the result of the call or ``await`` that is just ending."""
+    opcodes = frame.f_code.co_code[frame.f_lasti :: _INSTRUCTION_BYTES]
+    last = opcodes.index(opmap["END_SEND"]) if opcodes[0] == opmap["SEND"] else 0
+    return (last > 0 or opcodes[0] in _CALLS) and opcodes[last + 1 :].lstrip(b"\0")[0] == opmap["POP_TOP"]
+
+
 def is_in_statement(frame: FrameType, offset: int) -> bool:
     """Return whether the instruction at ``offset`` belongs to the expression that a frame is discarding."""
     statement, inner = (_find_span(frame.f_code, each) for each in (frame.f_lasti, offset))
@@ -75,20 +86,28 @@ def is_in_statement(frame: FrameType, offset: int) -> bool:
     return offset < frame.f_lasti and (has_no_span or (statement[0] <= inner[0] and inner[1] <= statement[1]))
 
 
+def is_on_last_line(code: CodeType, offset: int) -> bool:
+    end_line = _find_span(code, offset)[1][0]
+    return all((line or 0) <= end_line for _start, _end, line in code.co_lines())
+
+
 def raise_after_statement(frame: FrameType, error: BaseException) -> None:
     """Raise ``error`` in the calling thread's frame, as soon as that has discarded its value.
 
-    After the last statement of a ``try`` or ``with`` block, that would skip the block's exit. The error is then raised
-    at the frame's first call outside the exit, or at its return.
+    After the last statement of a ``try`` or ``with`` block, that would skip the block's exit. The innermost context
+    manager then receives the error, so that a transaction rolls back. Without one, the error is raised at the frame's
+    first call outside the exit, or at its return.
     """
-    code, offset = frame.f_code, frame.f_lasti
+    code, offset, events = frame.f_code, frame.f_lasti, sys.monitoring.events
     if (tool_id := find_tool_id()) is None:
         return
     is_last = _find_handler(code, offset) != _find_handler(code, offset + _INSTRUCTION_BYTES)
-    _pending[frame] = _Pending(error, _list_exit_lines(code, offset) if is_last else None)
-    listen(sys.monitoring.events.PY_UNWIND, _on_unwind)
-    sys.monitoring.register_callback(tool_id, sys.monitoring.events.INSTRUCTION, _raise_pending)
-    sys.monitoring.set_local_events(tool_id, code, sys.monitoring.events.INSTRUCTION)
+    _pending[frame] = _Pending(error, *_list_exit_lines(code, offset)) if is_last else _Pending(error, None)
+    listen(events.PY_UNWIND, _on_unwind)
+    sys.monitoring.register_callback(tool_id, events.INSTRUCTION, _raise_pending)
+    sys.monitoring.register_callback(tool_id, events.CALL, _on_call)
+    sys.monitoring.register_callback(tool_id, events.PY_START, _on_async_exit)
+    sys.monitoring.set_local_events(tool_id, code, events.INSTRUCTION | events.CALL)
 
 
 def _raise_pending(code: CodeType, offset: int) -> None:
@@ -96,9 +115,37 @@ def _raise_pending(code: CodeType, offset: int) -> None:
         return
     opcode = code.co_code[offset]
     may_raise = pending.exit_lines is None or (opcode in _CALLS and frame.f_lineno not in pending.exit_lines)
-    if may_raise or opcode == opmap["RETURN_VALUE"]:
+    if may_raise or opcode == opmap["POP_TOP" if pending.is_exiting else "RETURN_VALUE"]:
         _withdraw(frame)
         raise pending.error
+
+
+def _on_call(code: CodeType, _offset: int, function: Any, manager: object) -> None:
+    """Pass the frame's pending error to the exit of an enclosing context manager."""
+    if (pending := _pending.get(frame := frame_running(code))) is None or frame.f_lineno not in pending.with_lines:
+        return
+    if function is getattr(type(manager), "__exit__", None):
+        _withdraw(frame)
+        try:
+            raise pending.error  # This replaces the frame's own call.
+        finally:
+            function(manager, *sys.exc_info())
+    if function is getattr(type(manager), "__aexit__", None) and isinstance(function, FunctionType):
+        _pending[frame] = pending._replace(is_exiting=True)
+        _set_events(function.__code__, sys.monitoring.events.PY_START)  # This stays on, as other threads may need it.
+
+
+def _on_async_exit(code: CodeType, _offset: int) -> None:
+    """Replace the last three arguments of ``__aexit__``, which a callback cannot await itself."""
+    frame = frame_running(code)
+    if frame.f_back is None or (pending := _pending.get(frame.f_back)) is None or not pending.is_exiting:
+        return
+    names, rest, _keywords, variables = getargvalues(frame)
+    values = [type(pending.error), pending.error, pending.error.__traceback__]
+    given = () if rest is None else variables[rest]
+    if given:
+        variables[rest] = (*given[: -len(values)], *values[-len(given) :])
+    variables.update(dict(zip(names[1 : code.co_argcount], values, strict=False)))
 
 
 def _on_unwind(code: CodeType, _offset: int, _error: BaseException) -> None:
@@ -108,20 +155,30 @@ def _on_unwind(code: CodeType, _offset: int, _error: BaseException) -> None:
 
 def _withdraw(frame: FrameType) -> None:
     del _pending[frame]
-    if all(other.f_code is not frame.f_code for other in list(_pending)) and (tool_id := find_tool_id()) is not None:
-        sys.monitoring.set_local_events(tool_id, frame.f_code, 0)
+    if all(other.f_code is not frame.f_code for other in list(_pending)):
+        _set_events(frame.f_code, 0)
 
 
-def _list_exit_lines(code: CodeType, offset: int) -> frozenset[int | None]:
-    """Return the lines that handle an exception at ``offset``. A normal exit runs a copy of the same lines."""
-    lines, positions, start = set(), list(code.co_positions()), _find_handler(code, offset)
+def _set_events(code: CodeType, events: int) -> None:
+    if (tool_id := find_tool_id()) is not None:
+        sys.monitoring.set_local_events(tool_id, code, events)
+
+
+def _list_exit_lines(code: CodeType, offset: int) -> tuple[frozenset[int | None], frozenset[int | None]]:
+    """Return the lines that handle an exception at ``offset``, and those of them that are ``with`` statements.
+
+    A normal exit runs a copy of the same lines.
+    """
+    lines, with_lines, positions, start = set(), set(), list(code.co_positions()), _find_handler(code, offset)
     while start is not None and (end := _find_handler(code, start)) is not None:
         if code.co_code[start] == opmap["PUSH_EXC_INFO"]:
             outer = _find_handler(code, end)  # It covers the code after the block, which the compiler may copy here.
             spans = zip(range(start, end, _INSTRUCTION_BYTES), positions[start // _INSTRUCTION_BYTES :], strict=False)
             lines |= {line for at, (line, *_rest) in spans if _find_handler(code, at) != outer}
+            if code.co_code[start + _INSTRUCTION_BYTES] == opmap["WITH_EXCEPT_START"]:
+                with_lines.add(positions[start // _INSTRUCTION_BYTES + 1][0])
         start = end
-    return frozenset(lines)
+    return frozenset(lines), frozenset(with_lines)
 
 
 def _find_span(code: CodeType, offset: int) -> tuple[tuple[int, int], tuple[int, int]]:

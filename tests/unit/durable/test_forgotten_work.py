@@ -2,10 +2,12 @@
 
 import asyncio
 import gc
+import sqlite3
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
 from contextvars import copy_context
 from textwrap import indent
+from unittest.mock import AsyncMock
 
 import anyio
 import pytest
@@ -32,6 +34,39 @@ class Job:
     def __init__(self, call):
         self.call = call
 
+def ask():
+    request = approval.task()
+
+async def aask():
+    request = approval.task()
+
+@contextmanager
+def transaction():
+    try:
+        yield
+    except BaseException:
+        effects.append('rollback')
+        raise
+    effects.append('commit')
+
+@asynccontextmanager
+async def atransaction():
+    with transaction():
+        try:
+            yield
+        finally:
+            await anyio.lowlevel.checkpoint()
+
+class Swallowing:
+    async def __aenter__(self): ...
+    async def __aexit__(self, *error):
+        effects.append('rollback' if isinstance(error[1], error[0]) else 'commit')
+        return True
+
+class Decorated(Swallowing):
+    def __aexit__(*args):
+        return Swallowing.__aexit__(*args)
+
 async def later(call):
     await anyio.sleep(10)
     await call
@@ -49,7 +84,8 @@ def run(body, kind="durable", runtime="asyncio", *, is_cancelled=False):
     names = {"do": do, "effects": effects, "mail": app.task(name="mail")(lambda: effects.append("mail"))}
     names |= {"approval": app.promise("approval", bool), "shipped": app.signal("shipped", str), "__name__": "shop"}
     names |= {"asyncio": asyncio, "anyio": anyio, "gc": gc, "suppress": suppress, "sleep": sleep, "first": first}
-    names["AsyncExitStack"] = AsyncExitStack
+    names |= {each.__name__: each for each in (AsyncExitStack, AsyncMock, asynccontextmanager, closing, contextmanager)}
+    names["sqlite3"] = sqlite3
     exec(f"{HELPERS}\nasync def sell():\n{indent(body, '  ')}", names)
     function = names["sell"]
     if kind == "step":
@@ -85,6 +121,9 @@ def run(body, kind="durable", runtime="asyncio", *, is_cancelled=False):
         "with suppress(KeyError):\n  await fail()\ncool_off()",
         "with suppress(KeyError):\n  await fail()\nif not approval.task().aresult():\n  return",
         "with suppress(KeyError):\n  await fail()\n_ = do('a')\n_ = None",
+        "with suppress(KeyError):\n  await fail()\n_ = mail.asubmit()\n_ = None",
+        "with suppress(KeyError):\n  await fail()\n_ = [shipped.areceive()]\n_ = None",
+        "with suppress(KeyError):\n  await fail()\n_ = approval.acomplete('a', True)\n_ = None",
         "async def branch():\n  cool_off()\nasync with anyio.create_task_group() as tasks:\n  tasks.start_soon(branch)",
     ],
 )
@@ -120,6 +159,54 @@ EXIT = "effects.append('exit')"
 def test_last_statement_of_a_block_stops_its_task_after_the_exit(block, mistake):
     status, effects = run(f"{block.replace('MISTAKE', mistake)}\n{PAY}", "step")
     assert (status.divergence is not None, effects) == (True, ["exit"])
+
+
+@pytest.mark.parametrize(
+    ("block", "mistake"),
+    [
+        ("with transaction(): MISTAKE", "mail.task()"),
+        ("with transaction():\n  MISTAKE", "do('a')"),
+        ("with transaction():\n  MISTAKE", "cool_off()"),
+        ("with transaction():\n  MISTAKE", "[mail.task() for _ in 'ab']"),
+        ("with transaction():\n  MISTAKE", "mail.task() if effects else approval.task()"),
+        ("with transaction():\n  MISTAKE", "ask()"),
+        ("with transaction():\n  MISTAKE", "await aask()"),
+        ("with transaction(), suppress(KeyError):\n  MISTAKE", "mail.task()"),
+        ("with transaction():\n  try:\n    await fail()\n  except KeyError as error:\n    MISTAKE", "mail.task()"),
+        ("with transaction():\n  try:\n    MISTAKE\n  finally:\n    with suppress(): pass", "mail.task()"),
+        ("for _ in 'ab':\n  with transaction():\n    MISTAKE\n    continue", "mail.task()"),
+        ("for _ in 'ab':\n  async with atransaction(): MISTAKE", "mail.task()"),
+        ("with transaction():\n  async with AsyncExitStack():\n    MISTAKE", "do('a')"),
+        ("async with Swallowing():\n  MISTAKE", "mail.task()"),
+        ("async with Decorated():\n  MISTAKE", "mail.task()"),
+    ],
+)
+@pytest.mark.parametrize("kind", ["step", "plain"])
+def test_last_statement_of_a_transaction_rolls_it_back(block, mistake, kind):
+    status, effects = run(f"{block.replace('MISTAKE', mistake)}\n{PAY}", kind)
+    is_dead = kind == "plain" and not mistake.startswith("do")  # A call of a step begins a history.
+    assert (status.state == "dead", status.divergence is None, effects) == (is_dead, is_dead, ["rollback"])
+
+
+def test_transaction_of_a_c_extension_rolls_back():
+    block = "with db:\n      db.execute('INSERT INTO t VALUES (1)')\n      mail.task()"
+    _status, effects = run(
+        "with closing(sqlite3.connect(':memory:')) as db:\n  db.execute('CREATE TABLE t (a)')\n"
+        f"  try:\n    {block}\n  finally:\n    effects.append(db.execute('SELECT * FROM t').fetchall())",
+        "step",
+    )
+    assert effects == [[]]
+
+
+@pytest.mark.parametrize("call", ["ask()", "await aask()"])
+def test_last_assignment_of_a_helper_is_not_an_alternative(call):
+    status, effects = run(f"job = mail.task()\n{call}\n{PAY}\nreturn job")
+    assert ("discards" in status.divergence.detail, effects) == (True, [])
+
+
+def test_variable_of_a_finished_branch_stops_only_its_task():
+    status, effects = run("await asyncio.create_task(aask())\nawait do('pay')")
+    assert ("discards" in status.divergence.detail, effects) == (True, [])
 
 
 def test_caught_error_does_not_list_a_large_variable():
@@ -174,6 +261,9 @@ def test_paused_task_still_cleans_up():
         "async def plan():\n  jobs = [Job(mail.task())]\n  await fail()\nwith suppress(KeyError):\n  await plan()",
         "with suppress(KeyError):\n  await fail((lambda call: lambda: call)(notify()))",
         "calls = [None, *[notify() for _ in range(20)], None]\nwith suppress(KeyError):\n  await fail()\ndel calls",
+        "jobs = [Job(mail.asubmit())]\nwith suppress(KeyError):\n  await fail()\ndel jobs",
+        "with suppress(KeyError):\n  await fail()\n_ = Job(mail.asubmit())\nwith suppress(KeyError):\n  await fail()",
+        "(await AsyncMock().get()).raise_for_status()",
         "call = anyio.sleep(0)\nawait sleep(10)\nawait call",
         "cycle = [cool_off()]\ncycle.append(cycle)\ndel cycle\ngc.collect(0)",
     ],

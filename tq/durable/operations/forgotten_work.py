@@ -8,7 +8,8 @@ each try of a step has a ``Ledger`` of those drops, which is checked before ever
 - A workflow counts, unless an exception has ended a function that may have held it, or it was an alternative: another
   workflow that existed during its life is used after its creation. Until the last such workflow is freed, the drop is
   only a suspect.
-- A statement that only creates the object offers no choice, so the task stops at that line.
+- A statement that only creates the object offers no choice, so the task stops at that line. So does one that
+  calls a function whose variable has held the only workflow, or one from the function's last line.
 - What the cycle collector frees does not count, because it runs at arbitrary times and in other tasks.
 """
 
@@ -17,10 +18,11 @@ from __future__ import annotations  # noqa: TID253 - A field's type must stay un
 import sys
 import weakref
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache
-from inspect import CO_COROUTINE, CORO_CREATED, getcoroutinestate
+from functools import cache, wraps
+from inspect import CO_COROUTINE, CORO_CREATED, getcoroutinestate, iscoroutinefunction, markcoroutinefunction
 from itertools import islice
 from types import CodeType, CoroutineType, FrameType
 from typing import Any, Final, NamedTuple, Self
@@ -37,6 +39,7 @@ from tq.runtime.frames import (
     caller_locations,
     frame_of,
     frame_running,
+    frames_from,
     location_of,
     module_of,
     variables_of,
@@ -66,6 +69,14 @@ class DiscardedWorkflow(InvalidState, Fatal):
 class _Origin(NamedTuple):
     site: CallSite | None
     calls: _Calls
+    codes: tuple[CodeType, ...] = ()  # The code of each caller.
+
+    def is_last_statement_under(self, frame: FrameType) -> bool:
+        """Return whether the function that the frame is calling has created the object on its last line."""
+        index = self.calls.index(location_of(frame))
+        return 0 < index <= len(self.codes) and dropped_objects.is_on_last_line(
+            self.codes[index - 1], self.calls[index - 1][1]
+        )
 
     def is_discarded_by(self, frame: FrameType) -> bool:
         """Return whether the frame is discarding the result of the expression that has created the object."""
@@ -164,7 +175,7 @@ class Ledger:
     def follows_errors(self, coroutine: _Coroutine) -> bool:
         """Return whether it is certain that the function's own code has seen no exception during a coroutine's life."""
         label = coroutine.__name__
-        return self.error_count == (label.error_count if isinstance(label, _Label) else 0)
+        return self.error_count == (label.error_count if isinstance(label, _Dated) else 0)
 
     def _find_unstarted(self) -> _Drop | None:
         """Return a step or wait whose coroutine still exists, but can no longer run."""
@@ -276,7 +287,10 @@ class Prepared:
         if ledger is None or not ledger.is_open:
             self._origin = _Origin(current_site(), calls)
             return
-        self._origin = ledger.origins.get(calls) or ledger.origins.setdefault(calls, _Origin(current_site(), calls))
+        if calls not in ledger.origins:
+            codes = tuple(frame.f_code for frame in islice(frames_from(caller_frame(3)), len(calls)))
+            ledger.origins[calls] = _Origin(current_site(), calls, codes)
+        self._origin = ledger.origins[calls]
         self._number = ledger.count = ledger.count + 1
         self._candidate = weakref.ref(workflow, ledger.candidates.pop)
         ledger.unused[self._number], ledger.candidates[self._candidate] = self, self._number
@@ -334,6 +348,18 @@ class Prepared:
             _stop_at_line(self._context, ledger, frame, self.describe(frame.f_code.co_name))
         elif is_counted and ledger is not None and ledger.last_use < self._number:
             ledger.suspect(self)
+            if self._is_lost_by_call(ledger, frame):
+                _stop_at_line(self._context, ledger, frame, self.describe())
+
+    def _is_lost_by_call(self, ledger: Ledger, frame: FrameType) -> bool:
+        """Return whether one call, which is a statement, has created and freed the workflow without a choice."""
+        # An event loop also discards what it calls, and must not receive the error.
+        if location_of(frame) not in self._origin.calls or not ledger.is_own_module(module_of(frame)):
+            return False
+        has_alternative = any(reference() is not None for reference in list(ledger.candidates))
+        return dropped_objects.will_discard(frame) and (
+            not has_alternative or self._origin.is_last_statement_under(frame)
+        )
 
 
 def _find_prepared(value: object) -> Prepared | None:
@@ -345,12 +371,19 @@ def _find_prepared(value: object) -> Prepared | None:
 # about it is therefore attached to its `__name__`.
 
 
-class _Label(str):
-    """The name of a step's or wait's coroutine."""
+class _Dated(str):
+    """The name of a coroutine, with the ledger's ``error_count`` at its creation."""
 
-    __slots__ = ("error_count", "is_step", "origin")
+    __slots__ = ("error_count",)
 
     error_count: int
+
+
+class _Label(_Dated):
+    """The name of a step's or wait's coroutine."""
+
+    __slots__ = ("is_step", "origin")
+
     is_step: bool
     origin: _Origin
 
@@ -371,6 +404,26 @@ def require_await(coroutine: Any, name: str, caller: FrameType, *, is_step: bool
     label.error_count = 0 if (ledger := _find_ledger()) is None else ledger.error_count
     if ledger is not None and ledger.is_open and ledger.step is None:
         ledger.coroutines[weakref.ref(coroutine, ledger.coroutines.pop)] = None
+
+
+def dates_coroutines[C: type](cls: C) -> C:
+    """Keep a task's earlier errors from excusing the coroutines of a class's public methods."""
+    for name, method in list(vars(cls).items()):
+        if not name.startswith("_") and iscoroutinefunction(method):
+            setattr(cls, name, _date_results(method))
+    return cls
+
+
+def _date_results(method: Callable[..., _Coroutine]) -> Callable[..., _Coroutine]:
+    @wraps(method)
+    def create(*args: Any, **kwargs: Any) -> _Coroutine:
+        coroutine = method(*args, **kwargs)
+        if (ledger := _LEDGER.get()) is not None and ledger.error_count:
+            label = coroutine.__name__ = _Dated(coroutine.__name__)
+            label.error_count = ledger.error_count
+        return coroutine
+
+    return markcoroutinefunction(create)
 
 
 def _is_unstarted(coroutine: _Coroutine) -> bool:
@@ -395,7 +448,8 @@ def _on_unawaited(coroutine: _Coroutine) -> None:
         return
     ledger, frame = _find_ledger(), caller_frame(2)
     # Whatever a durable function awaits can contain steps. Elsewhere, a library's own leak is not the task's mistake.
-    module = module_of(own_frame)
+    if (module := module_of(own_frame)) == "unittest.mock":  # `AsyncMock` also makes coroutines of plain methods.
+        return
     if not (module.partition(".")[0] == "tq" or (ledger and ledger.is_own_module(module)) or is_in_durable_function()):
         return
     is_bare = isinstance(label, _Label) and label.origin.is_discarded_by(frame)

@@ -142,6 +142,8 @@ def test_discarded_workflow_ends_a_plain_task_at_its_first_attempt(body):
         ("calls = [invoice.task(1), invoice.task(2)]\ncalls.pop()\nreturn group(calls)", 1),
         ("for job in [invoice.task(n) for n in range(3)]:\n  break\nreturn job", 1),
         ("job = flow()\nreturn default", 1),
+        ("def offer():\n  other = flow()\n  if kept:\n    kept[0] = other\njob = flow()\noffer()\nreturn job", 3),
+        ("def run():\n  for job in [flow(), flow()]: job.submit(); break\nrun()", 3),
         ("return copy(flow())", 3),
         ("try:\n  group([invoice.task(1), invoice.task('a')])\nexcept Exception:\n  pass", 0),
         ("try:\n  invoice.task(1).then(None)\nexcept Exception:\n  pass", 0),
