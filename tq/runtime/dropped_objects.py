@@ -124,13 +124,14 @@ def _on_call(code: CodeType, _offset: int, function: Any, manager: object) -> No
     """Pass the frame's pending error to the exit of an enclosing context manager."""
     if (pending := _pending.get(frame := frame_running(code))) is None or frame.f_lineno not in pending.with_lines:
         return
-    if function is getattr(type(manager), "__exit__", None):
+    methods: list[Any] = [getattr(type(manager), name, None) for name in ("__exit__", "__aexit__")]
+    if function is methods[0]:
         _withdraw(frame)
         try:
             raise pending.error  # This replaces the frame's own call.
         finally:
             function(manager, *sys.exc_info())
-    if function is getattr(type(manager), "__aexit__", None) and isinstance(function, FunctionType):
+    if function is methods[1] and isinstance(function, FunctionType):
         _pending[frame] = pending._replace(is_exiting=True)
         _set_events(function.__code__, sys.monitoring.events.PY_START)  # This stays on, as other threads may need it.
 
@@ -142,8 +143,7 @@ def _on_async_exit(code: CodeType, _offset: int) -> None:
         return
     names, rest, _keywords, variables = getargvalues(frame)
     values = [type(pending.error), pending.error, pending.error.__traceback__]
-    given = () if rest is None else variables[rest]
-    if given:
+    if rest is not None and (given := variables[rest]):
         variables[rest] = (*given[: -len(values)], *values[-len(given) :])
     variables.update(dict(zip(names[1 : code.co_argcount], values, strict=False)))
 

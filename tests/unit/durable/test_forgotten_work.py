@@ -7,7 +7,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
 from contextvars import copy_context
 from textwrap import indent
-from unittest.mock import AsyncMock
 
 import anyio
 import pytest
@@ -84,7 +83,7 @@ def run(body, kind="durable", runtime="asyncio", *, is_cancelled=False):
     names = {"do": do, "effects": effects, "mail": app.task(name="mail")(lambda: effects.append("mail"))}
     names |= {"approval": app.promise("approval", bool), "shipped": app.signal("shipped", str), "__name__": "shop"}
     names |= {"asyncio": asyncio, "anyio": anyio, "gc": gc, "suppress": suppress, "sleep": sleep, "first": first}
-    names |= {each.__name__: each for each in (AsyncExitStack, AsyncMock, asynccontextmanager, closing, contextmanager)}
+    names |= {each.__name__: each for each in (AsyncExitStack, asynccontextmanager, closing, contextmanager)}
     names["sqlite3"] = sqlite3
     exec(f"{HELPERS}\nasync def sell():\n{indent(body, '  ')}", names)
     function = names["sell"]
@@ -263,7 +262,7 @@ def test_paused_task_still_cleans_up():
         "calls = [None, *[notify() for _ in range(20)], None]\nwith suppress(KeyError):\n  await fail()\ndel calls",
         "jobs = [Job(mail.asubmit())]\nwith suppress(KeyError):\n  await fail()\ndel jobs",
         "with suppress(KeyError):\n  await fail()\n_ = Job(mail.asubmit())\nwith suppress(KeyError):\n  await fail()",
-        "(await AsyncMock().get()).raise_for_status()",
+        "from unittest.mock import AsyncMock\n(await AsyncMock().get()).raise_for_status()",
         "call = anyio.sleep(0)\nawait sleep(10)\nawait call",
         "cycle = [cool_off()]\ncycle.append(cycle)\ndel cycle\ngc.collect(0)",
     ],

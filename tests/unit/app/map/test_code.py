@@ -1,10 +1,8 @@
 """A map never returns the results of a function that has been edited since."""
 
-import os
 import runpy
 import sqlite3
 from contextlib import closing
-from unittest.mock import patch
 
 import pytest
 
@@ -144,13 +142,13 @@ def test_edit_of_a_global_conflicts(load, case):
         load(*EDITS[case], "new")()
 
 
-def test_global_that_differs_in_each_run_gets_a_remedy_that_works(load):
+def test_global_that_differs_in_each_run_gets_a_remedy_that_works(load, monkeypatch):
     load("run_id = 'OLD'", "run_id", "old")()
     with pytest.raises(Conflict, match=r"uses `run_id`.*differs in each run.*environment variable"):
         load("run_id = 'OLD'", "run_id", "new")()
     fixed = ("os.environ['TQ_TEST_RUN_ID'] = 'OLD'", "os.environ['TQ_TEST_RUN_ID']")
-    with patch.dict(os.environ):
-        assert load(*fixed, "new")(keep_results=True) == load(*fixed, "newer")() == ["old"]
+    monkeypatch.setenv("TQ_TEST_RUN_ID", "")  # This restores the environment afterwards.
+    assert load(*fixed, "new")(keep_results=True) == load(*fixed, "newer")() == ["old"]
 
 
 @pytest.mark.parametrize("case", HARMLESS)
