@@ -79,21 +79,41 @@ def reject_trio_imports(definitions: Sequence[Definition], helpers: Sequence[obj
 def _find_trio_import(definition: Definition, helpers: Sequence[object], checked: set[str]) -> str | None:
     """Return a module of the task's code that imports trio. If there is none, add all its modules to ``checked``."""
     own, seen = _module_of(definition.function) or "", set[str]()
+    own_package = own.partition(".")[0]
     pending = [*filter(None, map(_module_of, helpers)), own]
     while pending:
         if (name := pending.pop()) in seen or name in checked:
             continue
         seen.add(name)
-        imported = set(_find_imports(name, own.partition(".")[0]))
-        if any(map(_is_trio, imported)):
+        imported = set(_find_imports(name, own_package))
+        if any(_is_trio(module, own_package) for module in imported):
             return name
         pending += sorted(imported)
     checked |= seen
     return None
 
 
-def _is_trio(module: str) -> bool:
-    return module.partition(".")[0].partition("_")[0] == "trio"  # This includes libraries such as `trio_websocket`.
+def _is_trio(module: str, own_package: str) -> bool:
+    """Return whether a module belongs to trio, or to a library such as ``trio_websocket``."""
+    package = module.partition(".")[0]
+    return package == "trio" or (package.startswith("trio_") and _is_library(package, _locate(package), own_package))
+
+
+def _is_library(package: str, path: str, own_package: str) -> bool:
+    # The project's own package may be installed like a library.
+    return package != own_package and any(directory in path for directory in _LIBRARY_DIRECTORIES)
+
+
+def _locate(name: str) -> str:
+    """Return a module's file, or a namespace package's directory, without importing it. It is empty if unknown."""
+    parent = name.rpartition(".")[0]
+    if (module := sys.modules.get(name)) is not None:
+        spec = inspect.getattr_static(module, "__spec__", None)
+    else:
+        spec = find_spec(name) if not parent or hasattr(sys.modules.get(parent), "__path__") else None
+    if spec is None:
+        return str(inspect.getattr_static(module, "__file__", ""))
+    return str(spec.origin or next(iter(spec.submodule_search_locations or ()), ""))
 
 
 def _find_imports(name: str, own_package: str) -> Iterator[str]:
@@ -101,13 +121,8 @@ def _find_imports(name: str, own_package: str) -> Iterator[str]:
     package, parent = name.partition(".")[0], name.rpartition(".")[0]
     if package in ("", "tq") or (package != own_package and package in sys.stdlib_module_names):
         return
-    if (module := sys.modules.get(name)) is not None:
-        spec = inspect.getattr_static(module, "__spec__", None)
-    else:
-        spec = find_spec(name) if not parent or hasattr(sys.modules.get(parent), "__path__") else None
-    path = str(inspect.getattr_static(module, "__file__", None) if spec is None else spec.origin)
-    # The project's own package may be installed like a library.
-    if package != own_package and any(directory in path for directory in _LIBRARY_DIRECTORIES):
+    module, path = sys.modules.get(name), _locate(name)
+    if _is_library(package, path, own_package):
         return
     if module is not None:
         yield from filter(None, map(_module_of, list(vars(module).values())))

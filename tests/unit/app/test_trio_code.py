@@ -32,6 +32,9 @@ PROGRAMS = {
     "relative import": TASK.format("from . import sibling; await sibling.nap()"),
     "step": "@tq.step\nasync def nap():\n    import trio; await trio.sleep(0)\n" + TASK.format("await nap()"),
     "method": "class Api:\n    @staticmethod\n    async def nap():\n        import trio\n" + TASK.format("pass"),
+    "library for trio": "import trio_shop_library\n" + TASK.format("await trio_shop_library.nap()"),
+    "namespace package for trio": TASK.format("from trio_shop_space import naps; await naps.nap()"),
+    "own module with trio's prefix": "import trio_shop_helper\n" + TASK.format("await trio_shop_helper.nap()"),
     "hook": "import trio\nprice = app.task(name='price')(lambda: None)\n"
     "@app.on_finished(price, queue='hooks')\nasync def hook(finished: tq.Finished): ...\n",
 }
@@ -41,16 +44,18 @@ PROGRAMS = {
 def load(tmp_path, monkeypatch):
     """Return a function that imports a program as ``shop_app.tasks``, with the given options of its app."""
     library = tmp_path / "site-packages"
-    for directory in (tmp_path / "shop_app", library):
-        directory.mkdir()
-    (tmp_path / "shop_app" / "__init__.py").touch()
-    for path in (tmp_path / "shop_helper.py", tmp_path / "shop_app" / "sibling.py", library / "shop_library.py"):
-        path.write_text(HELPER)
+    files = dict.fromkeys(["shop_helper", "shop_app/sibling", "trio_shop_helper"], HELPER)
+    files |= {f"site-packages/{name}": HELPER for name in ("shop_library", "trio_shop_library", "trio_shop_space/naps")}
+    files |= dict.fromkeys(["shop_app/__init__", "trio_shop_calls", "trio_shop_study/calls"], "def count(): ...")
+    for name, source in files.items():
+        path = tmp_path / f"{name}.py"
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(source)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.syspath_prepend(library)
 
     def forget():
-        for name in [name for name in sys.modules if name.startswith("shop_")]:
+        for name in [name for name in sys.modules if name.startswith(("shop_", "trio_shop_"))]:
             del sys.modules[name]
 
     def load(program, **options):
@@ -83,7 +88,11 @@ def test_worker_needs_a_runtime_if_the_code_imports_trio(program, load):
         ("import trio\nprice = app.task(name='price')(lambda: trio.run(trio.sleep, 0) if effects else None)", {}),
         ("import trio\n" + TASK.format("pass").replace("'price'", "'price', runtime='asyncio'"), {}),
         ("import trio\n" + TASK.format("pass"), {"runtime": "asyncio"}),
-        ("import trio\n" + TASK.format("pass"), {"edition": 2027}),
+        ("import trio_shop_calls\n" + TASK.format("trio_shop_calls.count()"), {}),
+        ("from trio_shop_calls import count\n" + TASK.format("count()"), {}),
+        ("import trio_shop_study.calls as calls\n" + TASK.format("calls.count()"), {}),
+        (TASK.format("from trio_shop_study.calls import count; count()"), {}),
+        (TASK.format("if effects: import trio_shop_missing"), {}),
     ],
 )
 def test_other_programs_start(program, options, load):
