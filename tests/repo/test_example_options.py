@@ -8,10 +8,7 @@ from tests.repo.files import ROOT
 
 EXEMPT = ("docs/releases/", "docs/internals/decisions/")
 """These pages explain the options."""
-NEEDLESS_OPTION = re.compile(
-    r"""\bedition(?:=|["']: )\d+"""
-    r"""|\b(?:publish_options|store_defaults|tag_unions|wait_for_cleanup|\w+_on_commit)(?:=|["']: )True"""
-)
+NEEDLESS_OPTION = re.compile(r"""\b(?:wait_for_cleanup|\w+_on_commit)(?:=|["']: )True""")
 
 
 def test_examples_rely_on_the_defaults():
@@ -28,10 +25,8 @@ def test_examples_rely_on_the_defaults():
 @pytest.mark.parametrize(
     ("text", "is_needless"),
     [
-        ("app = App(middleware=[Tracing()], edition=2027)", True),
-        ('"OPTIONS": {"edition": 2027}', True),
         ('"OPTIONS": {"enqueue_on_commit": True}', True),
-        ("JsonCodec(tag_unions=True)", True),
+        ("@app.durable_task(wait_for_cleanup=True)", True),
         ("app = App()", False),
         ("@app.durable_task(wait_for_cleanup=False)", False),
     ],

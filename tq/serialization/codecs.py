@@ -9,10 +9,9 @@ import json
 import sys
 from collections.abc import Hashable, Mapping
 from types import GenericAlias, UnionType
-from typing import Any, Final, Literal, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from tq.errors import InvalidRequest
-from tq.model.fixed_options import check_fixed_option
 from tq.serialization.converters import Converter
 from tq.serialization.dropped_fields import (
     MARK,
@@ -114,21 +113,9 @@ class JsonCodec:
 
     Raw bytes bypass JSON and use the content type ``application/octet-stream``. This applies to a ``bytes`` result, and
     to the argument of a task whose only parameter is declared as ``bytes``.
-
-    Args:
-        store_defaults: Has no effect. Only True is accepted.
-        tag_unions: Has no effect. Only True is accepted.
-
-    Raises:
-        InvalidRequest: An option has another value.
     """
 
-    store_defaults: Final = True
-    tag_unions: Final = True
-
-    def __init__(self, *, store_defaults: Literal[True] | None = None, tag_unions: Literal[True] | None = None) -> None:
-        check_fixed_option("store_defaults", store_defaults)
-        check_fixed_option("tag_unions", tag_unions)
+    def __init__(self) -> None:
         self._set_form(VALUE_FORM)
 
     @classmethod

@@ -3,6 +3,7 @@
 It submits the order NAME. Once ``NAME.stop`` exists, it prints the results of the orders that this file lists.
 """
 
+import inspect
 import sys
 import time
 from pathlib import Path
@@ -10,7 +11,9 @@ from pathlib import Path
 from tq import App, step
 from tq.version import VERSION
 
-app = App(edition=2027)
+# An edition selects the safe defaults in the releases up to 0.14.0.
+EDITION = {"edition": 2027} if "edition" in inspect.signature(App).parameters else {}
+app = App(**EDITION)
 
 
 def wait_for(name: str) -> None:

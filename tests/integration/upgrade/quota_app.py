@@ -7,9 +7,9 @@ def bill() -> None: ...
 
 
 def __getattr__(version):
-    if version not in ("limited", "unlimited", "published"):
+    if version not in ("limited", "unlimited"):
         raise AttributeError(version)
-    app = App(publish_options=True) if version == "published" else App()
+    app = App()
     limits = [app.limit("plan", quota="1/366d")] if version == "limited" else []
     app.task(name="bill", queue="billing", timeout=200, limits=limits)(bill)
     return app

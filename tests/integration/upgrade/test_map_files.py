@@ -6,12 +6,12 @@ import sys
 from tests.integration.upgrade import released
 
 PROGRAM = """
-import math, sys
+import inspect, math, sys
 from pydantic import BaseModel
 from tq import App
 from tq.testing import inline
 
-app, calls = App(edition=2027), []
+app, calls = App(edition=2027) if "edition" in inspect.signature(App).parameters else App(), []
 
 class Draft(BaseModel):
     model: str = "small"

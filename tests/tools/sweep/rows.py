@@ -89,7 +89,7 @@ def relay_chains(count):
 
 
 def convert(value, hint, count):
-    codec = JsonCodec(store_defaults=True, tag_unions=True)
+    codec = JsonCodec()
     for _ in range(count):
         content_type, data = codec.encode(value, hint)
         codec.decode(data, content_type, hint)

@@ -121,7 +121,6 @@ def test_invalid_declarations_are_rejected():
     def embed(texts: list[str]) -> None: ...
 
     for declaration in (
-        lambda: App(publish_options="yes"),
         lambda: app.limit("a", quota="1/d", once=1),
         lambda: app.limit("b", rate="1/s", once=True),
         lambda: step(limits=[once])(embed),

@@ -16,31 +16,15 @@ class Event(BaseModel):
     id: UUID = Field(default_factory=uuid4)
 
 
-@pytest.mark.parametrize(
-    ("create", "option", "value"),
-    [
-        *[(App, "edition", year) for year in (2026, 2028, "2027", 2027.0, True)],
-        *[(App, "publish_options", value) for value in (False, "yes", 1)],
-        (JsonCodec, "store_defaults", False),
-        (JsonCodec, "tag_unions", False),
-    ],
-)
-def test_option_that_selects_another_behaviour_is_rejected(create, option, value):
-    with pytest.raises(InvalidRequest, match="Upgrading") as raised:
-        create(**{option: value})
-    assert raised.value.detail == {"field": option}
-
-
-@pytest.mark.parametrize("options", [{}, {"edition": 2027}, {"publish_options": True}])
-def test_other_clients_get_the_declared_options(options):
-    app = App(**options)
+def test_other_clients_get_the_declared_options():
+    app = App()
     app.task(name="send", queue="mail")(lambda: None)
     with inline(app) as broker:
         submitted = broker.client.submit("send", b"{}", content_type="application/json")
         assert broker.client.get(submitted.id).queue == "mail"
 
 
-@pytest.mark.parametrize("codec", [None, JsonCodec(), JsonCodec(store_defaults=True, tag_unions=True)])
+@pytest.mark.parametrize("codec", [None, JsonCodec()])
 def test_generated_field_arrives(codec):
     app, event = App(codec=codec), Event()
 

@@ -224,8 +224,7 @@ def test_settings_are_validated(broker: MemoryBroker) -> None:
         ({"broker": "127.0.0.1:1"}, "Did you mean 'brokers'"),
         ({"task": {"timeout": -1}}, "timeout"),
         ({"task": {"queue": "mail"}}, "has no option 'queue'"),
-        ({"edition": 2026}, "Upgrading"),
-        ({"publish_options": False}, "Upgrading"),
+        ({"edition": 2027}, "has no option 'edition'"),
     ]:
         with pytest.raises(ImproperlyConfigured, match=reason):
             TqBackend("wrong", {"OPTIONS": wrong})

@@ -66,7 +66,7 @@ def assert_reports(id: str | None) -> None:
 @pytest.mark.parametrize(
     ("decorators", "entry", "id"),
     [
-        ("@task", {"EDITION": 2027}, "tq.E003"),
+        ("@task", {"RUNTIME": "trio"}, "tq.E003"),
         ("@task", {"brokers": "127.0.0.1:1"}, "tq.E003"),
         ("@task", {"ENQUEUE_ON_COMMIT": False}, "tq.E003"),
         ("@task", {"options": {"timeout": 5}}, "tq.E003"),

@@ -4,6 +4,7 @@
 ends with a signal.
 """
 
+import inspect
 import os
 
 from ledger import record
@@ -14,7 +15,9 @@ import tq
 RELEASE = os.environ.get("RELEASE", "first")
 OPTIONS = {"pause_on": NameError} if hasattr(tq, "now") else {}
 
-app = tq.App(edition=2027)
+# An edition selects the safe defaults in the releases up to 0.14.0.
+EDITION = {"edition": 2027} if "edition" in inspect.signature(tq.App).parameters else {}
+app = tq.App(**EDITION)
 renew = app.signal("renew", bool)
 
 

@@ -1,5 +1,6 @@
 """Durable tasks whose callbacks and error handlers read the clock. As a script, this prints their step histories."""
 
+import inspect
 import json
 from datetime import datetime
 from typing import Annotated
@@ -24,7 +25,9 @@ class Reply(BaseModel):
     received: datetime = Field(default_factory=now)
 
 
-app = App(edition=2027, middleware=[Stamp()])
+# An edition selects the safe defaults in the releases up to 0.14.0.
+EDITION = {"edition": 2027} if "edition" in inspect.signature(App).parameters else {}
+app = App(middleware=[Stamp()], **EDITION)
 reply = app.signal("reply", Reply)
 
 
