@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from operator import attrgetter
 from typing import Any, Final, NoReturn
 
 from tq import limits
@@ -38,10 +37,6 @@ class DurableContext(AttemptState):
     step_log: StepLog | None  # The step history, or None while the task has none.
     stream_publisher: Any  # The app's `StreamPublisher`. Without one, partial results are discarded.
     history_rule: HistoryRule
-
-    # The API reference of 0.14.0 lists these names.
-    memory = property(attrgetter("step_log"))
-    submitted = property(attrgetter("early_submissions"))
 
     @property
     def id_seed(self) -> bytes:

@@ -21,7 +21,13 @@ from tq.devserver.processes import Sandbox
 
 Surface = dict[str, list[str]]
 HARMLESS_CHANGES = {"[storage]": {"checkpoint_ms defaults to 100"}}  # The interval affects only speed.
-REMOVED: dict[str, set[str]] = {}
+REMOVED = {
+    "tq.App()": {"edition", "publish_options"},
+    "tq.JsonCodec": {"store_defaults", "tag_unions"},
+    "tq.JsonCodec()": {"store_defaults", "tag_unions"},
+    "tq.Context": {"memory", "submitted"},
+    "tq.worker.context.Context": {"memory", "submitted"},
+}
 """The names that this release removes, by location. Their members need no entry."""
 CHANGED_DEFAULTS: dict[str, set[str]] = {}
 """The defaults that this release changes. The changelog has an entry for each."""
