@@ -59,7 +59,7 @@ class SharedWait:
         if self.call is None or not self.call.done:
             return []
         reply, self.call = self.call.reply, None
-        if not isinstance(reply, m.WaitTasksReply):  # The node has too many watches, or has not been upgraded yet.
+        if not isinstance(reply, m.WaitTasksReply):  # The node has too many watches.
             self._refused_until_ms = now_ms + REFUSED_MS
             self._restart()
             return [(call, None) for call in self._requests]

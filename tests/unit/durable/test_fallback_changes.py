@@ -358,19 +358,13 @@ def test_replay_summarizes_each_mismatch_and_names_the_outgoing_release(
     assert replay(*ids[:2]).stdout.count("diverges") == 2
 
 
-@pytest.mark.parametrize(("version", "has_option"), [("0.14.0", False), ("0.15.0", True)])
-def test_replay_suggests_a_fallback_worker_only_if_the_running_release_has_one(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, version: str, has_option: bool
-) -> None:
+def test_replay_suggests_a_fallback_worker(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     old, new = Release("old", cluster.effects), Release("new", cluster.effects, PricedOrder)
     mail, _ = old.task("mail"), new.task("mail")
     cluster.broker.run(old.app)
     mail.options(delay=600).submit(old.order)
     cluster.broker.advance(1)
     client = cluster.broker.client
-    workers = client.workers()
-    workers[0].info["version"] = version
-    monkeypatch.setattr(type(client), "workers", lambda _client: workers)
     monkeypatch.setitem(sys.modules, "release", SimpleNamespace(__name__="release", app=new.app))
     result = run(nullcontext(client), "replay", "release")
-    assert (result.exit_code, "--fallback" in result.stderr) == (1, has_option)
+    assert (result.exit_code, "--fallback" in result.stderr) == (1, True)

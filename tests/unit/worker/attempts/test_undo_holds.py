@@ -56,7 +56,7 @@ def test_hold_precedes_an_immediate_exit():
     assert kinds(rig.core.final_messages()) == [m.HoldUndos, m.DeregisterWorker]
 
 
-def test_hold_that_an_older_leader_rejects_is_dropped():
+def test_rejected_hold_is_dropped():
     rig, _attempt = start()
     cancel(rig)
     rig.core.on_request_failed(only_message(rig.advance(0), m.HoldUndos).rid, Unsupported("unknown request"))
