@@ -105,7 +105,6 @@ class Leader:
                 self._resume(peer, progress)
         self.term = self.read_round = 0
         self.progress = {}
-        self._snapshots.on_leadership_lost()
 
     def set_time(self, now_s: float, wall_ms: int) -> None:
         """Set the time for the calls that follow, including those that PySyncObj makes during a tick."""

@@ -134,11 +134,6 @@ class OutgoingSnapshots:
             self.source = source
             self.senders.clear()
 
-    def on_leadership_lost(self) -> None:
-        """Abandon the transfers of a snapshot for 0.14.0, which accepts parts only from the leader."""
-        if self.source is not None and not self.source.id.has_trailer:
-            self.senders.clear()
-
     def next_deadline_s(self) -> float:
         """Return when the next probe is due."""
         return min(sender.last_sent_s for sender in self.senders.values()) + self._resend_s

@@ -3,7 +3,7 @@
 - A snapshot is the state after entry ``index``, as a byte stream whose format the store defines. Two nodes' streams
   differ even at the same index, so all parts must come from one node.
 - The stream ends with its digest, the *trailer*, so that the sender reads its store only once. Until then, a random tag
-  identifies the snapshot. Nodes of 0.14.0 instead need the digest before the first byte, and send it that way.
+  identifies the snapshot. A leader of 0.15.0 sends the digest first if it lacks the receiver's version.
 - Parts are appended to a file whose name contains the whole snapshot id (``snapshot_incoming.py``).
 - **A snapshot is complete once it is verified, synced and durably renamed.** The installation must then be finished:
   the log is reset to start after ``index``, the store installs the state, and the file is removed. A node that finds

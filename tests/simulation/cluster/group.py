@@ -48,7 +48,7 @@ _STAMP_BYTES = 2 * limits.ID_BYTES + 8
 
 
 class StateSource:
-    """A snapshot source that contains a member's applied entries. Without a ``tag``, it has the form of 0.14.0."""
+    """A snapshot source that contains a member's applied entries. Without a ``tag``, its digest precedes the data."""
 
     def __init__(self, applied: list[Entry], tag: bytes | None) -> None:
         state = cbor.dumps([[entry.index, entry.term, entry.data] for entry in applied])

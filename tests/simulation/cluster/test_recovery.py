@@ -109,9 +109,9 @@ def test_new_leader_replaces_a_silent_sender():
     group.finish()
 
 
-@pytest.mark.parametrize("reason", ["compacted log", "form of 0.14.0"])
+@pytest.mark.parametrize("reason", ["compacted log", "digest first"])
 def test_new_leader_starts_again_if_it_must(reason):
-    group, leader, other, lagging = start_transfer(1, has_trailer=reason != "form of 0.14.0")
+    group, leader, other, lagging = start_transfer(1, has_trailer=reason != "digest first")
     snapshot_id = group.node(lagging).incoming_snapshot.partial_id
     write(group, 5)
     group.checkpoint(other, compact=reason == "compacted log")

@@ -5,7 +5,7 @@ copied, so that corruption never leaves this node. There are two kinds of stream
 
 - A stream *with a trailer* ends with its digest. Its *preparation* only computes its size. The verification runs just
   ahead of the copy, which therefore finds the pages in the page cache, so the disk reads the store once per receiver.
-- Backup clients and nodes of 0.14.0 need the digest before the data. A copy yields the same bytes every time it is
+- Backup clients need the digest before the data. A copy yields the same bytes every time it is
   read, so the preparation verifies it and then reads it for its digest. It is read again for each receiver.
 
 A stream has no time limit. It fails if it stops making progress, or if it endangers the disk: the store cannot reuse
