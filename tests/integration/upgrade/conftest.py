@@ -12,8 +12,8 @@ from tests.simulation.cluster.conftest import quiet
 __all__ = ["old", "quiet", "sandbox"]
 
 OLDER_RELEASES = [
-    pytest.param(release.commit, marks=() if release is released.THIRTEENTH else pytest.mark.release)
-    for release in released.RELEASES[: released.RELEASES.index(released.FOURTEENTH)]
+    pytest.param(release.commit, marks=() if release is released.FOURTEENTH else pytest.mark.release)
+    for release in released.RELEASES[: released.RELEASES.index(released.FIFTEENTH)]
 ]
 """The commits of the releases that cannot run alongside the current code. CI tests the newest one."""
 

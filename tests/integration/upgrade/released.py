@@ -55,7 +55,7 @@ ELEVENTH = Release("f256ed65", 12, has_workflows=True, has_steps=True)
 TWELFTH = Release("1df5c976", 12, has_workflows=True, has_steps=True)
 # 0.13.0: `map` and its results file, connection URLs
 THIRTEENTH = Release("9126c00b", 12, has_workflows=True, has_steps=True)
-# 0.14.0: the oldest release whose processes the current ones do not reject
+# 0.14.0: the last release whose client accepts older brokers
 FOURTEENTH = Release("d34b43fe", 13, has_workflows=True, has_steps=True)
 # 0.15.0: the oldest release from which rolling upgrades work
 FIFTEENTH = Release("022c2891", 14, has_workflows=True, has_steps=True)

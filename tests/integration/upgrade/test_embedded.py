@@ -100,7 +100,7 @@ def check_killed_queue(site: Site, before: str, after: str) -> None:
     assert site.directory.read_record().settings == SETTINGS
 
 
-@pytest.mark.parametrize("installed", [released.THIRTEENTH], ids=["0.13.0"], indirect=True)
+@pytest.mark.parametrize("installed", [released.FOURTEENTH], ids=["0.14.0"], indirect=True)
 def test_running_broker_that_is_too_old_is_replaced(site: Site) -> None:
     site.start("a", site.old_version, concurrency=0)
     site.finish(site.start("b", VERSION), "a", "b")

@@ -1,12 +1,10 @@
-"""A current node refuses to run among the nodes of a release before 0.14.0, and does them no harm."""
+"""A current node refuses to run among the nodes of a release before 0.15.0, and does them no harm."""
 
 from collections.abc import Callable
 
-import pytest
-
 from tests.integration.cluster.processes import Broker, Sandbox, start_all
 from tests.integration.upgrade import released
-from tests.integration.upgrade.conftest import OLDER_RELEASES, Old
+from tests.integration.upgrade.conftest import Old
 from tests.integration.upgrade.versions import SETTINGS, WAIT_S, run, use_version
 
 SUBMIT = """
@@ -17,11 +15,10 @@ with tq.Client(sys.argv[1], timeout=60) as client:
 """
 
 
-@pytest.mark.parametrize("commit", OLDER_RELEASES)
 def test_upgraded_node_exits_and_can_return_to_its_release(
-    sandbox: Sandbox, unpack_release: Callable[[released.Release], Old], commit: str
+    sandbox: Sandbox, unpack_release: Callable[[released.Release], Old]
 ) -> None:
-    old = unpack_release(released.find(commit))
+    old = unpack_release(released.FOURTEENTH)
     upgraded, second, third = nodes = sandbox.brokers(3, SETTINGS)
     for node in nodes:
         use_version(node, old)
@@ -34,7 +31,7 @@ def test_upgraded_node_exits_and_can_return_to_its_release(
         use_version(upgraded, None)
         upgraded.start()
         assert upgraded.wait(WAIT_S) == 1
-        assert "0.14.0" in upgraded.last_line()
+        assert "0.15.0" in upgraded.last_line()
         use_version(upgraded, old)
 
     assert submit_and_count(*nodes) == 1

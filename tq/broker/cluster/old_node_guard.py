@@ -8,7 +8,7 @@ apply until this node's state has reached the format, which is also the case in 
   that have disconnected since, and they would stop when they return.
 - It also waits for the reports of the other reachable members, but only for ``REPORT_WAIT_MS``. Unreachable and silent
   members are ignored, so that a cluster that has lost a node still opens. An old node that returns stops at the first
-  new entry, and continues once it is upgraded.
+  new entry or cannot verify the leader's snapshot, and continues once it is upgraded.
 - It sends no requests to a member that has not reported, because an old node may stop at a message that it cannot
   parse.
 """
@@ -19,11 +19,10 @@ from typing import Final
 from tq import limits
 from tq.broker.cluster.format_gate import FormatGate
 from tq.errors import Unsupported
+from tq.protocol.broker_release import OLDEST_RELEASE
 from tq.statemachine.log_formats import OLDEST_LIVE
 from tq.system import Clock
 
-OLDEST_LIVE_RELEASE: Final = "0.14.0"
-"""The first release that reads the format ``OLDEST_LIVE``."""
 REPORT_WAIT_MS: Final = 5 * limits.SECOND_MS
 """How long after a member has connected the leader waits for its report."""
 
@@ -49,16 +48,26 @@ class OldNodeGuard:
         self._members = members
         self._gate = gate
         self._clock = clock
+        self._outdated: set[str] = set()
 
     def check_peer(self, peer: str) -> None:
         """Raise Unsupported, which stops this node, if ``peer`` has reported a release that is too old."""
         if not self._gate.is_in_use(OLDEST_LIVE) and self._gate.supports(peer, OLDEST_LIVE) is False:
             raise Unsupported(
-                f"{self._node_id} cannot run alongside {peer}, whose tq version is older than {OLDEST_LIVE_RELEASE}. "
-                f"Either stop all nodes, upgrade them and start them again, or run {OLDEST_LIVE_RELEASE} on every "
+                f"{self._node_id} cannot run alongside {peer}, whose tq version is older than {OLDEST_RELEASE}. "
+                f"Either stop all nodes, upgrade them and start them again, or run {OLDEST_RELEASE} on every "
                 f"node first for a rolling upgrade. Until then, {self._node_id} can run its previous version again",
                 detail={"nodes": [peer]},
             )
+
+    def take_warning(self, peer: str) -> str | None:
+        """Return a warning once if ``peer`` is too old, because a node that needs a snapshot does not notice that."""
+        if self._gate.supports(peer, OLDEST_LIVE) is not False:
+            self._outdated.discard(peer)
+        elif peer not in self._outdated:
+            self._outdated.add(peer)
+            return f"upgrade tq on {peer}, which cannot follow the log with a version before {OLDEST_RELEASE}"
+        return None
 
     def run_once(self) -> None:
         """Query the reachable members whose report is missing, because a query or its response can be lost."""

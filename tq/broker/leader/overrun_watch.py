@@ -18,7 +18,6 @@ from tq.limits import BATCH_TASKS_MAX
 from tq.model.enums import State
 from tq.statemachine import commands
 from tq.statemachine.attempts import overrun_record
-from tq.statemachine.log_formats import OVERRUNS_FORMAT
 from tq.statemachine.tasks.task import read_task
 from tq.statemachine.views.overrun_views import is_blocking
 
@@ -30,13 +29,8 @@ class OverrunWatch:
     _replica: Replica
     _leadership: Leadership
 
-    def on_heartbeat(self, session: bytes, listed: list[list[Any]]) -> list[list[Any]] | None:
-        """End the session's overruns that are not listed, and return those that block other tasks.
-
-        Returns None if the log format has no overruns, so that the worker can warn about an overlap.
-        """
-        if self._replica.machine.format < OVERRUNS_FORMAT:
-            return None
+    def on_heartbeat(self, session: bytes, listed: list[list[Any]]) -> list[list[Any]]:
+        """End the session's overruns that are not listed, and return those that block other tasks."""
         txn = self._replica.txn
         overruns = list(overrun_record.read_all(txn, session))
         if not overruns:
@@ -49,8 +43,7 @@ class OverrunWatch:
 
     def on_handlers_ended(self, session: bytes, attempts: list[list[Any]]) -> None:
         """End the overruns of these attempts, or prevent them if the attempts have not been ended yet."""
-        if self._replica.machine.format >= OVERRUNS_FORMAT:
-            self._end(session, [[id, fence] for id, fence in attempts if self._may_overrun(session, id, fence)])
+        self._end(session, [[id, fence] for id, fence in attempts if self._may_overrun(session, id, fence)])
 
     def _may_overrun(self, session: bytes, id: bytes, fence: int) -> bool:
         task = read_task(self._replica.txn, id)

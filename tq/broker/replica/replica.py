@@ -175,7 +175,7 @@ class Replica:
         self._settings_seen = settings
         own = attrs.asdict(self.own_settings)
         differences = {name: value for name, value in attrs.asdict(settings).items() if value != own[name]}
-        if not settings.finished_keep_bytes:  # A leader of 0.14.0 may set this limit in a later entry than the others.
+        if not settings.finished_keep_bytes:  # An old log sets this limit in a later entry than the others.
             differences.pop("finished_keep_bytes", None)
         if differences:
             self._context.log.warning(

@@ -86,3 +86,11 @@ def test_lost_query_is_repeated(state_format, behaviour, count):
     rig.queries[0]({})
     rig.guard.run_once()
     assert len(rig.queries) == count
+
+
+def test_old_node_in_a_raised_cluster_is_reported_once() -> None:
+    rig, warned = Rig(OLDEST_LIVE), []
+    for newest in (OLDEST_LIVE - 1, OLDEST_LIVE - 1, OLDEST_LIVE, OLDEST_LIVE - 1):
+        rig.gate.on_report("n2", [1, newest])
+        warned.append(rig.guard.take_warning("n2") is not None)
+    assert warned == [True, False, False, True]

@@ -6,8 +6,9 @@ from contextlib import suppress
 import pytest
 
 from tq import App, Retry, Unique, step
-from tq.statemachine import format_version
-from tq.statemachine.log_formats import FORMAT, OVERRUNS_FORMAT
+from tq.broker.leader.overrun_watch import OverrunWatch
+from tq.statemachine.attempts import overruns
+from tq.statemachine.log_formats import FORMAT
 from tq.testing import memory_broker
 from tq.worker.attempts.warnings import OVERLAP_EVENT, OVERRUN_EVENT
 
@@ -40,9 +41,11 @@ def test_overrun_with_a_key_is_reported(time_limit, key):
     assert (warning["type"], warning["holds"]) == ("write", [key])
 
 
-@pytest.mark.parametrize("newest_format", [OVERRUNS_FORMAT - 1, FORMAT])
-def test_warning_matches_what_the_log_format_does_with_the_key(monkeypatch, newest_format):
-    monkeypatch.setattr(format_version, "FORMATS", range(1, newest_format + 1))
+@pytest.mark.parametrize("keeps_keys", [True, False])
+def test_warning_matches_what_the_leader_does_with_the_key(monkeypatch, keeps_keys):
+    if not keeps_keys:  # A leader of 0.15.0 behaves like this in log format 13.
+        monkeypatch.setattr(overruns, "OVERRUNS_FORMAT", FORMAT + 1)
+        monkeypatch.setattr(OverrunWatch, "on_heartbeat", lambda *_arguments: None)
     app, events = App(), []
 
     @app.task(name="write", retry=ONCE, timeout=3)
@@ -56,8 +59,7 @@ def test_warning_matches_what_the_log_format_does_with_the_key(monkeypatch, newe
         write.options(order_key="page").submit_many([(), ()])
         broker.advance(20)
         warnings = [name for name, _fields in worker.log_events if name in (OVERLAP_EVENT, OVERRUN_EVENT)]
-    kept = newest_format >= OVERRUNS_FORMAT
-    assert (events[1], warnings) == (("end", [OVERRUN_EVENT]) if kept else ("start", [OVERLAP_EVENT]))
+    assert (events[1], warnings) == (("end", [OVERRUN_EVENT]) if keeps_keys else ("start", [OVERLAP_EVENT]))
 
 
 @pytest.mark.parametrize("options", [{"during": "pending"}, {"seconds": 4}])
