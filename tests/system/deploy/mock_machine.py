@@ -56,8 +56,8 @@ TQ = """
     [ "$1" != --version ] || basename tq-* .dist-info | tr - ' '
 """
 PROJECT = 'version = {}\nrequires-python = ">={}"\n'
-RELEASES = {"0.13.0": "3.11", "0.14.0": "3.11", "0.15.0": "3.15"}
-"""The clone's tags, with the Python that each one needs. The last one is checked out."""
+RELEASES = {"0.14.0": "3.11", "0.15.0": "3.11", "0.16.0": "3.15"}
+"""The mock clone's tags, with the Python that each one needs there. The last one is checked out."""
 BOOT = f"""
     mount -t tmpfs -o mode=755 tmpfs /run
     cp -a . {HOME}

@@ -122,7 +122,7 @@ def test_first_usable_python_is_chosen(machine: MockMachine, setup: str, version
     assert machine.run("ls /opt/tq/lib") == f"python{version}"
 
 
-def install_old_release(machine: MockMachine, release: str = "0.14.0", *, is_manual: bool = False) -> None:
+def install_old_release(machine: MockMachine, release: str = "0.15.0", *, is_manual: bool = False) -> None:
     """Install a release and the package ``shop`` with Python 3.11, which stays whatever the system's Python is."""
     path = "/opt/tq" if is_manual else "/opt/tq-environments/old"
     machine.run(f"""
@@ -140,36 +140,36 @@ def test_older_python_is_replaced_and_a_rollback_returns_to_it(machine: MockMach
         output = machine.run(UPGRADE)
         assert machine.run("ls -d /opt/tq/.tq-older-python/lib/*/*/shop | xargs realpath").split("/lib/")[0] in output
         machine.run(UPGRADE)
-        assert machine.run(state).split() == ["tq", "0.15.0", "python3.15"]
-        machine.run(f"{UPGRADE} 0.14.0; {UPGRADE} 0.14.0")
-        assert machine.run(state).split() == ["tq", "0.14.0", "python3.11", "shop"]
+        assert machine.run(state).split() == ["tq", "0.16.0", "python3.15"]
+        machine.run(f"{UPGRADE} 0.15.0; {UPGRADE} 0.15.0")
+        assert machine.run(state).split() == ["tq", "0.15.0", "python3.11", "shop"]
 
 
 def test_rollback_keeps_the_new_python_if_the_older_one_is_gone(machine: MockMachine) -> None:
     install_old_release(machine)
-    machine.run(f"{UPGRADE}; rm -r /srv/old; {UPGRADE} 0.14.0")
-    assert machine.run("/opt/tq/bin/tq --version; ls /opt/tq/lib").split() == ["tq", "0.14.0", "python3.15"]
+    machine.run(f"{UPGRADE}; rm -r /srv/old; {UPGRADE} 0.15.0")
+    assert machine.run("/opt/tq/bin/tq --version; ls /opt/tq/lib").split() == ["tq", "0.15.0", "python3.15"]
 
 
 @pytest.mark.parametrize(
     ("installed", "command"),
     [
-        ("0.13.0", UPGRADE),
+        ("0.14.0", UPGRADE),
         ("0.9.0", UPGRADE),
-        ("0.13.0", f"rm -r /srv/old; {UPGRADE}"),
-        ("0.13.0", "install.sh single"),
+        ("0.14.0", f"rm -r /srv/old; {UPGRADE}"),
+        ("0.14.0", "install.sh single"),
     ],
 )
-def test_release_before_0_14_is_not_upgraded(machine: MockMachine, installed: str, command: str) -> None:
+def test_release_before_0_15_is_not_upgraded(machine: MockMachine, installed: str, command: str) -> None:
     install_old_release(machine, installed)
     before = machine.run(FILES)
     assert f"tq {installed} is installed" in machine.fail(command)
     assert machine.run(FILES) == before
 
 
-def test_release_before_0_14_is_not_installed(machine: MockMachine) -> None:
-    assert "0.13.0" in machine.fail(f"install.sh; {UPGRADE} 0.13.0")
-    assert machine.run("/opt/tq/bin/tq --version") == "tq 0.15.0"
+def test_release_before_0_15_is_not_installed(machine: MockMachine) -> None:
+    assert "0.14.0" in machine.fail(f"install.sh; {UPGRADE} 0.14.0")
+    assert machine.run("/opt/tq/bin/tq --version") == "tq 0.16.0"
 
 
 @pytest.mark.parametrize("install", ["install.sh", "python3 -m venv /opt/tq"])
