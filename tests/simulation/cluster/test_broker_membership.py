@@ -362,15 +362,6 @@ def test_dead_member_does_not_block_its_replacement() -> None:
     cluster.run_until(lambda: "n4" in voters(cluster) and dead not in voters(cluster), 3 * READY_MS, "n4 votes")
 
 
-def test_older_version_member_does_not_block_additions() -> None:
-    """The older member ignores the request."""
-    cluster = SimCluster(1)
-    cluster.start_all()
-    _, older, _ = leader_and_followers(cluster)
-    cluster.broker(older).leadership.membership.join_requests.on_join_request = lambda *_: None  # type: ignore[method-assign]
-    add(cluster, "n4")
-
-
 def test_power_loss_at_each_step_of_joining() -> None:
     for step in range(1, 16):  # After these steps, the node has its log
         cluster = SimCluster(step)

@@ -2,8 +2,7 @@
 
 Each worker runs tq's own ``WorkerCore`` and ``AddressRotation``, with the real timeouts and backoff. ``FleetWorker``
 mirrors the loops around them in ``tq/worker/driver.py``, ``tq/worker/session/heartbeats.py`` and
-``tq/net/find_leader.py``, so change it when those change. This file imports nothing from ``tests``, so that it also
-runs with tq 0.4.0, whose workers do not move to the leader.
+``tq/net/find_leader.py``, so change it when those change.
 """
 
 import argparse
@@ -32,7 +31,7 @@ from tq.worker.settings import WorkerSettings
 QUEUE, EMPTY_QUEUE = "fleet", "empty"
 HOLD = "storm.hold"
 REPORT_S = 0.5
-FEATURES = ["nodes", "moves"] if hasattr(WorkerCore, "move") else ["nodes"]
+FEATURES = ["nodes", "moves"]
 TIMEOUTS_S = (CONNECT_TIMEOUT_MS / 1000, HELLO_REPLY_TIMEOUT_MS / 1000)
 CLOCK, RANDOM = RealClock(), RealRandom()
 

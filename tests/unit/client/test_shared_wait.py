@@ -6,7 +6,7 @@ from tests.unit.client.rig import CoreRig
 from tq import limits
 from tq.client.core import CROWDED_IN_FLIGHT
 from tq.client.shared_wait import PARTS_OUTCOME
-from tq.errors import Backpressure, Unsupported
+from tq.errors import Backpressure
 from tq.protocol import messages as m
 
 
@@ -70,10 +70,9 @@ def test_lost_watch_is_started_again_with_the_remaining_waits(rig):
     assert (third.ids, third.continues) == ([task_id(2)], None)
 
 
-@pytest.mark.parametrize("error", [Unsupported("unknown request"), Backpressure("too many watches")])
-def test_refused_request_fails_no_wait(rig, error):
+def test_refused_request_fails_no_wait(rig):
     call = wait(rig, 1)
-    rig.reply_error(exchange(rig)[0].rid, error)
+    rig.reply_error(exchange(rig)[0].rid, Backpressure("too many watches"))
     assert ([type(request) for request in exchange(rig)], call.done) == ([m.WaitTask], False)
     wait(rig, 1)
     assert exchange(rig) == []

@@ -27,13 +27,6 @@ def test_operator_messages_match_the_snapshot(snapshot: SnapshotAssertion) -> No
     assert "\n".join(messages) == snapshot
 
 
-def test_only_an_empty_directory_gets_the_phrase_that_old_clients_search_for() -> None:
-    assert "tq cluster add n2" in damage_messages.describe_empty_directory("n2")
-    assert "tq cluster add n2" not in damage_messages.describe_replaced_directory(
-        "n2"
-    ) + damage_messages.describe_outdated_copy("n2")
-
-
 def test_a_cluster_mismatch_is_recognized_in_the_old_and_the_new_wording() -> None:
     for reason in ("n2 belongs to another cluster than n1", damage_messages.describe_cluster_mismatch("n2", "n1")):
         assert legacy_text.is_other_cluster("n2", "n1", reason)
