@@ -48,7 +48,7 @@ def test_dry_run_counts_without_changing(client: Client) -> None:
     client.cancel_many(ids[:2])
     dry = client.dry_run("cancel", queue="mail")
     assert (dry.verb, dry.count, dry.at_least, [info.id for info in dry.first]) == ("cancel", 3, False, ids[:1:-1])
-    assert {info.id for info in client.dry_run("retry").first} == set(ids[:2])
+    assert {info.id for info in client.dry_run("retry", state="cancelled").first} == set(ids[:2])
     assert client.dry_run("purge", limit=1).count == 1
     with pytest.raises(InvalidRequest, match="retry, purge, cancel"):
         client.dry_run("drop")  # type: ignore[arg-type]
@@ -57,7 +57,7 @@ def test_dry_run_counts_without_changing(client: Client) -> None:
 def test_as_of_excludes_newer_tasks(client: Client) -> None:
     client.submit("echo")
     assert client.cancel_where(as_of=1).done == client.purge_where(as_of=1).done == 0
-    assert client.cancel_where(as_of=1 << 33).done == client.retry_where(as_of=1 << 33).done == 1
+    assert client.cancel_where(as_of=1 << 33).done == client.retry_where(state="cancelled", as_of=1 << 33).done == 1
 
 
 def test_job_continues_after_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
