@@ -5,6 +5,7 @@ import pytest
 from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal
 from tests.unit.broker.rig import task
 from tq.broker.cluster.format_gate import FormatGate
+from tq.broker.cluster.status_fanout import RESPONSE_TIMEOUT_MS, StatusFanout
 from tq.broker.leader.proposer import Proposer
 from tq.model import cbor
 from tq.protocol import messages as m
@@ -24,7 +25,10 @@ def test_leader_writes_nothing_until_the_reports_arrive(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(FormatGate, "on_report", lambda *_: None)
         cluster.start_all()
-        cluster.run(30_000)
+        with monkeypatch.context() as silence:  # The leader would repeat each answered query immediately.
+            silence.setattr(StatusFanout, "on_message", lambda *_: None)
+            cluster.run(30_000)
+        cluster.run(RESPONSE_TIMEOUT_MS)
         (leader,) = [host for host in cluster.hosts.values() if host.node.is_leader]
         assert not leader.broker.is_serving
         assert list_formats(cluster) == []
