@@ -49,6 +49,7 @@ class SideState:
         "log_capture",
         "may_have_log",
         "observed_errors",
+        "omits_marks",
         "polling_since_ms",
         "progress",
         "resources",
@@ -75,6 +76,7 @@ class SideState:
         self.retry_decisions: tuple[tuple[BaseException, Decision], ...] = ()  # The latest comes first.
         self.has_child_progressed = False  # Whether the attempt's child process has recorded progress in its steps.
         self.ends_at_final_errors = False  # Whether a step's final error ends the task's default attempts.
+        self.omits_marks = False  # Before log format 15, a mark would make an older worker's repeat a conflict.
         self.has_virtual_clock = False  # Whether time passes only while the attempt blocks in `wait_cancelled`.
         # In a test broker, this replaces `wait_cancelled` in the durable waits of threads that a coroutine has started.
         self.virtual_sleep: Callable[[float], bool] | None = None
@@ -164,6 +166,7 @@ class AttemptState(AttemptInfo):
         "function_branch",
         "function_thread",
         "give_up_on",
+        "has_tags",
         "id_bytes",
         "inherited_tags",
         "inputs",
@@ -197,6 +200,7 @@ class AttemptState(AttemptInfo):
         self.channel = channel  # The route to the broker, or None outside a worker.
         self.inputs = inputs  # The results of the task's dependencies, or None if it receives none.
         self.give_up_on = give_up_on  # Decides whether an exception fails the task permanently.
+        self.has_tags = False  # Whether a filter by tag or owner can select the task, so that its cleanup is spared.
         self.inherited_tags: tuple[str, ...] = ()  # Those that the task passes on (`tq/model/owners.py`).
         self.cancelled = False  # Whether the handler should stop.
         self.draining = False  # Whether the worker is shutting down.

@@ -27,7 +27,7 @@ class Filters(TypedDict, total=False):
         type: The task type.
         queue: The queue name.
         tag: A tag that the task must have.
-        owner: The task's owner. It is stored as a tag, so you cannot combine it with ``tag``.
+        owner: The task's owner.
         id_prefix: The first characters of the task ID, with or without dashes.
         id_suffix: Its last characters, which the web UI shows in lists.
         key: The task's unique, order, idempotency or promise key, or the name of its schedule.
@@ -121,7 +121,7 @@ def decode_filters(wire_filter: dict[str, Any]) -> dict[str, Any]:
     """Convert a wire-format filter to the equivalent ``Filters`` keywords."""
     names = {field: name for name, field in _TIME_FILTERS.items()}
     filters = {names.get(name, name): value / 1000 if name in names else value for name, value in wire_filter.items()}
-    if owner := owner_of([filters.get("tag") or ""]):
+    if "owner" not in filters and (owner := owner_of([filters.get("tag") or ""])):
         del filters["tag"]
         filters["owner"] = owner
     return filters
@@ -138,8 +138,9 @@ def encode_filters(clock: Clock, filters: Filters) -> dict[str, Any]:
             values[name] = check_label(name, filters.get(name))
     if (owner := filters.get("owner")) is not None:
         if "tag" in values:
-            raise InvalidRequest.of("owner", owner, "cannot be combined with a tag. Filter by only one of them")
-        values["tag"] = OWNER_PREFIX + check_owner(owner)
+            values["owner"] = check_owner(owner)
+        else:  # Brokers of every release accept this form.
+            values["tag"] = OWNER_PREFIX + check_owner(owner)
     state, error = filters.get("state"), filters.get("error")
     worker: Any = filters.get("worker")
     if state is not None:

@@ -6,16 +6,16 @@ from typing import Any, Final
 
 import attrs
 
-from tq import limits
 from tq.client.task_records import TaskSpec
-from tq.model.owners import CLEANUP_TAG, OWNER_PREFIX, SHARED_TAG, owner_of
+from tq.errors import InvalidRequest
+from tq.model.owners import CLEANUP_TAG, OWNER_PREFIX, SEVERAL_OWNERS_TAG, SHARED_TAG, owner_of
 from tq.runtime.finally_blocks import is_in_finally
 from tq.runtime.frames import current_frames, module_of
 from tq.util.libraries import list_hooks
 from tq.util.running_task import CURRENT_CONTEXT
 
 _IS_CLEANING_UP: Final = ContextVar("tq_is_cleaning_up", default=False)
-_EXIT_METHODS: Final = ("__exit__", "__aexit__")
+EXIT_METHODS: Final = ("__exit__", "__aexit__")
 _OUTSIDE_TASK: Final = ("tq.app.invoke", "tq.worker.executors", "asyncio.events", "trio._core._run")
 """The modules that call a task's code. Their callers belong to the program that runs the worker."""
 
@@ -29,6 +29,7 @@ def inherit(specs: list[TaskSpec], context: Any, *, may_be_cleanup: bool = True)
     owner = owner_of(passed_on) if passed_on else None
     if owner is None and not any(spec.tags or spec.owner is not ... for spec in specs):
         return specs
+    may_be_cleanup = may_be_cleanup and not context.side_state.omits_marks
     is_cleanup = may_be_cleanup and (CLEANUP_TAG in passed_on or is_cleaning_up(context))
     if owner is None and not is_cleanup:
         return specs
@@ -38,8 +39,12 @@ def inherit(specs: list[TaskSpec], context: Any, *, may_be_cleanup: bool = True)
 
 def is_cleaning_up(context: Any) -> bool:
     """Return whether the running task calls from a ``finally`` block or from the exit of a context manager."""
-    if _IS_CLEANING_UP.get() or (context.step_log is not None and context.step_log.is_unwinding):
-        return True
+    is_unwinding = context.step_log is not None and context.step_log.is_unwinding
+    return _IS_CLEANING_UP.get() or is_unwinding or is_in_cleanup_block()
+
+
+def is_in_cleanup_block() -> bool:
+    """Return whether the caller's own call stack is in a ``finally`` block or in the exit of a context manager."""
     libraries, committer = list_hooks(), ""
     for frame in current_frames():
         module = module_of(frame)
@@ -49,7 +54,7 @@ def is_cleaning_up(context: Any) -> bool:
             continue
         if any(hooks.is_commit(frame) for hooks in libraries):
             committer = package  # The exit of a transaction runs its commit callbacks, which submit ordinary work.
-        elif is_in_finally(frame) or (not committer and frame.f_code.co_name in _EXIT_METHODS):
+        elif is_in_finally(frame) or (not committer and frame.f_code.co_name in EXIT_METHODS):
             return True
     return False
 
@@ -72,8 +77,14 @@ def _inherit(spec: TaskSpec, caller_owner: str | None, *, is_cleanup: bool, is_s
     tags, owner, marks = list(spec.tags), spec.owner, [CLEANUP_TAG] * is_cleanup
     has_owner_tag = any(isinstance(tag, str) and tag.startswith(OWNER_PREFIX) for tag in tags)
     if owner is ... and not has_owner_tag and caller_owner is not None:
+        if OWNER_PREFIX + caller_owner == SEVERAL_OWNERS_TAG:
+            raise InvalidRequest(
+                f"cannot submit {spec.type} without an owner, because the items of the running batch have different "
+                "owners, and an erasure would miss the new task. Set `owner` in this call or in the task's "
+                "declaration, or `owner=None` if the task belongs to nobody"
+            )
         owner = caller_owner
         marks += [SHARED_TAG] * is_shared
-    if (count := len(tags) + isinstance(owner, str)) > 0:
-        tags += [mark for mark in marks if mark not in tags][: max(0, limits.TAGS_MAX - count)]
+    if tags or isinstance(owner, str):
+        tags += [mark for mark in marks if mark not in tags]
     return attrs.evolve(spec, tags=tags, owner=owner)

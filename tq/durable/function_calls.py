@@ -87,6 +87,7 @@ class _Ending:
 
     value: Any = None
     error: BaseException | None = None
+    cancellation: BaseException | None = None  # The exception that `error` has replaced.
 
     def unwrap(self) -> Any:
         if self.error is None:
@@ -169,7 +170,8 @@ class _Run:
         if not isinstance(ending.error, Exception) and supervisor.branch_errors:
             ending.error, was_cancelled = supervisor.branch_errors[0], True
         if ending.error is not None and not any(isinstance(part, Exception) for part in parts_of(ending.error)):
-            ending.error = Stopped()  # The cancellation was meant for the function, and not for the attempt.
+            # The cancellation was meant for the function, and not for the attempt.
+            ending.cancellation, ending.error = ending.error, Stopped()
         log.check_end(ending.error)
         if log.unwinding is not None:
             _end_unwinding(log, ending, is_from_cleanup=was_cancelled)
@@ -319,7 +321,8 @@ def _end_unwinding(log: StepLog, ending: _Ending, *, is_from_cleanup: bool) -> N
         if isinstance(ending.error, BaseExceptionGroup):
             ending.error = ending.error.subgroup(Exception)
         return
-    if (error := log.unwinding.find_swallowed_error()) is not None:
+    error = log.unwinding.find_swallowed_error() or log.unwinding.find_aborted_error(ending.cancellation or ending.error)
+    if error is not None:
         ending.error = error
         return
     log.dismiss()

@@ -14,6 +14,7 @@ from tq.durable.context import DurableContext, has_used_attempts
 from tq.durable.function_calls import acall_function, call_function
 from tq.durable.replay.branches import enter_function
 from tq.durable.replay.cancellations import track_timeouts, track_trio_timeouts
+from tq.durable.replay.lost_cleanups import has_aborted_cleanup
 from tq.durable.replay.step_errors import RERUN_ADVICE, ErrorPause
 from tq.durable.replay.step_log import StepLog
 from tq.durable.replay.warnings import warn_snooze_after_final_error
@@ -96,6 +97,7 @@ def fail_run(
         failure = apply_decision(context, error, _account_for_waits(failure, error, step_log))
         if _is_last(context, failure):
             _record_failed_tasks(error, step_log)
+            step_log.errors.has_aborted_cleanup = context.has_tags and has_aborted_cleanup(error)
         body = failure.encode()
     return original, AttemptOutcome(kind, body)
 
@@ -177,6 +179,9 @@ def _record_end(context: DurableContext, step_log: StepLog, outcome: AttemptOutc
             # Such a history has no record that lists what to retry. A step whose latest record is a try runs again.
             for key, name in step_log.errors.rejected_results.items():
                 step_log.append(step_record.encode_try(key, name, 0), continues=False, tries=0)
+        if step_log.errors.has_aborted_cleanup and step_log.writer.next_unsent_number and not step_log.is_unwinding:
+            step_log.write_notes()
+            step_log.append(step_record.ABORTED_CLEANUP_ROW, continues=False)
         if is_last and step_log.is_settled:
             step_log.write_notes()  # The broker recognizes only the exact row.
             step_log.append_if_room(step_record.SETTLED_ROW)

@@ -4,7 +4,7 @@ That tag, ``CLEANUP_TAG`` and ``SHARED_TAG`` are the *inherited tags*. They desc
 a task passes them on to the tasks that it creates, and repeated submissions are compared without them.
 """
 
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 from typing import Final
 
 from tq import limits
@@ -18,6 +18,9 @@ CLEANUP_TAG: Final = "tq-cleanup"
 """On a task that a compensation, a hook, a ``finally`` block or a context manager's exit has created."""
 SHARED_TAG: Final = "tq-shared"
 """On a task that the broker has returned to another owner's call."""
+MARK_TAGS: Final = (CLEANUP_TAG, SHARED_TAG)
+SEVERAL_OWNERS_TAG: Final = OWNER_PREFIX
+"""What a batch passes on if the owners of its items differ. No task can inherit it."""
 
 
 def owner_tag(name: object) -> str:
@@ -39,13 +42,22 @@ def is_cleanup(tags: Container[str], headers: Container[str]) -> bool:
 
 
 def is_inherited(tag: str) -> bool:
-    return tag.startswith(OWNER_PREFIX) or tag in (CLEANUP_TAG, SHARED_TAG)
+    return tag.startswith(OWNER_PREFIX) or tag in MARK_TAGS
 
 
 def list_passed_on(tags: Iterable[str], headers: Container[str]) -> tuple[str, ...]:
     """Return the tags that a task passes on to the tasks that it creates."""
     inherited = tuple(filter(is_inherited, tags))
     return (*inherited, CLEANUP_TAG) if CLEANUP_TAG not in inherited and is_cleanup((), headers) else inherited
+
+
+def merge_passed_on(items: Sequence[tuple[str, ...]]) -> tuple[str, ...]:
+    """Return the tags that a batch passes on, given those of its items."""
+    marks = [mark for mark in MARK_TAGS if any(mark in tags for tags in items)]
+    owners = set(map(owner_of, items))
+    if len(owners) > 1:
+        return (SEVERAL_OWNERS_TAG, *marks)
+    return (*[OWNER_PREFIX + owner for owner in owners if owner is not None], *marks)
 
 
 def with_inherited(spec: Spec, tags: Iterable[str]) -> Spec:

@@ -10,14 +10,14 @@ lazy from tests.simulation.statemachine.model import Model, Task
 
 
 def validate(model: Model, spec: Spec) -> list[Any] | None:
-    """Return the rejection of a task whose key is reserved for a time, or held in another queue or by another type."""
+    """Return the rejection of a task whose key is reserved for a time, or held by another type or in a hidden queue."""
     assert spec.unique is not None
     timed = model.key_limits.timed_unique_holder(spec.unique[0])
     if reservation := model.tasks.get(timed) or model.tombstones.get(timed):
         return [SubmitOutcome.CONFLICT, reservation.state, timed, Conflict("")]
     for id in sorted(model.holders(spec.unique[0])):
         holder = model.tasks[id]
-        if (holder.spec.type, holder.spec.queue) != (spec.type, spec.queue):
+        if holder.spec.type != spec.type or _is_hidden(model, spec.queue, holder.spec.queue):
             return [SubmitOutcome.CONFLICT, holder.state, id, Conflict("")]
     return None
 
@@ -25,9 +25,14 @@ def validate(model: Model, spec: Spec) -> list[Any] | None:
 def cancel_holders(model: Model, spec: Spec) -> None:
     assert spec.unique is not None
     for id in sorted(model.holders(spec.unique[0])):
-        if not is_compensation(model.tasks[id]):
+        submitter = model.tasks.get(spec.kept_for)
+        if (submitter and id in submitter.references) or not is_compensation(model, model.tasks[id]):
             model.withdraw(id, limits.CANCEL_GRACE_MS_DEFAULT)
 
 
-def is_compensation(task: Task) -> bool:
-    return STEP_HEADER in dict(task.spec.headers)
+def is_compensation(model: Model, task: Task) -> bool:
+    """Return whether a task is a compensation or its descendant."""
+    ids = [task.id]
+    for id in ids:
+        ids += [each.id for each in model.tasks.values() if id in each.references and each.id not in ids]
+    return any(STEP_HEADER in dict(model.tasks[id].spec.headers) for id in ids)

@@ -120,9 +120,9 @@ class Waits:
 
     def _compensations(self, task: Task) -> list[bytes]:
         """Return the compensations that hold the task's key, except those that may have to wait for the task."""
-        may_block = order_key_of(task.spec) is not None or self._is_cleanup_work(task)
+        may_block = order_key_of(task.spec) is not None or is_compensation(self.model, task)
         holders = [self.model.tasks[id] for id in sorted(self.model.holders(task.spec.unique[0])) if id != task.id]
-        return [each.id for each in holders if is_compensation(each) and (each.fence or not may_block)]
+        return [each.id for each in holders if is_compensation(self.model, each) and (each.fence or not may_block)]
 
     def _is_cleanup_work(self, task: Task) -> bool:
         owners = [task, *[each for each in self.model.tasks.values() if task.id in each.references]]

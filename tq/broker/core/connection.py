@@ -196,7 +196,7 @@ class Connection:
             head = b"\x9a" + len(items).to_bytes(4, "big")
             self._enqueue(encode_frame(reply.TYPE, b"".join((data[HEADER_BYTES:-1], head, *items))))
 
-    def send_grants(self, rid: int, index: int, session: bytes, grants: list[Any], *details: list[int] | None) -> None:
+    def send_grants(self, rid: int, index: int, session: bytes, grants: list[Any], *details: Any) -> None:
         """Reply to a worker's claim with the tasks that were leased to it (``grants``).
 
         The leases are tracked until the reply is written, so that they can be released if the connection closes first.

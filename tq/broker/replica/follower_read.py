@@ -109,5 +109,5 @@ class FollowerRead:
     def send_items(self, reply: m.Message, items: Sequence[bytes]) -> None:
         raise AssertionError("the internal requester never requests a list")
 
-    def send_grants(self, rid: int, index: int, session: bytes, grants: list[Any], *details: list[int] | None) -> None:
+    def send_grants(self, rid: int, index: int, session: bytes, grants: list[Any], *details: Any) -> None:
         raise AssertionError("the internal requester never claims tasks")

@@ -46,7 +46,7 @@ def erase(
     The command also removes the owner's schedules, promises and signals. It keeps failed cleanups, such as a refund,
     and tasks that another owner shares. If anything remains, it lists that and exits with 1. You can repeat it.
 
-    It needs an operator's API key that is not restricted to some queues. To preview it, run `tq list --owner OWNER`.
+    It needs an operator's API key for all queues that the owner uses. To preview it, run `tq list --owner OWNER`.
 
     Example: tq erase customer-42
     """

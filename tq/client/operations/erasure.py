@@ -1,7 +1,7 @@
 """The client method that erases an owner's tasks, promises and schedules.
 
 An erasure has no state of its own, so it can be repeated after any interruption. It works in rounds, because stopping a
-task creates compensations and hooks. It succeeds only when a round's linearizable listing finds nothing.
+task creates compensations and hooks. It succeeds only when the leader finds nothing in any queue.
 
 A bulk purge alone would delete the only record of a refund that has expired, or that has failed in a ``finally`` block.
 It would also delete a failed refund's dependencies, without which the refund cannot be retried. The erasure therefore
@@ -18,32 +18,29 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
-from tq.auth.permissions import QueueScope
 from tq.client.effects import Operation, Pause
 from tq.client.filters import check_owner
 from tq.client.ids import to_text
 from tq.client.models import Changed, Explanation, Page, TaskInfo
-from tq.client.operations.api_keys import ApiKeyOperations
 from tq.client.operations.bulk_jobs import BulkOperations
-from tq.client.operations.cluster import ClusterOperations
 from tq.client.operations.schedules import ScheduleOperations
 from tq.client.validation import duration_ms
-from tq.errors import InvalidRequest, InvalidState, NotFound, PermissionDenied, TqError, Unsupported, WaitTimeout
+from tq.errors import InvalidRequest, InvalidState, NotFound, TqError, WaitTimeout
 from tq.model.enums import NO_FAILURE
 from tq.model.owners import SHARED_TAG, is_cleanup, owner_of
+from tq.protocol import messages as m
 from tq.util.lazy_attrs import lazy_frozen
 from tq.util.running_task import CURRENT_CONTEXT
 from tq.util.units import Seconds
 from tq.util.user_keys import KeyValue
 
-OWNERS_FORMAT: Final = 15
-"""The first log format in which a cancellation spares cleanups, and hooks have their task's owner."""
 POLL_MS_MIN: Final = 100
 POLL_MS_MAX: Final = 3_000
 DESCRIBED_MAX: Final = 10
 _HARMLESS_REASONS: Final = frozenset(reason.name.lower() for reason in NO_FAILURE)
 
 ADVICE: Final = {
+    "hidden": "The owner has tasks or schedules outside this API key's queues. Use a key for all of its queues.",
     "failed_cleanup": "A cleanup has failed. Fix the cause that `tq explain ID` shows and run `tq retry ID`, or do its "
     "work yourself and run `tq purge ID`.",
     "shared": "Another owner shares this task. When it has finished and its result was read, run `tq purge ID`.",
@@ -71,7 +68,7 @@ class Erasure:
     schedules: int = 0
 
 
-class ErasureOperations(BulkOperations, ScheduleOperations, ClusterOperations, ApiKeyOperations):
+class ErasureOperations(BulkOperations, ScheduleOperations):
     """The client method for erasure. The subclass ``Operations`` provides the annotated methods."""
 
     cancel_many: Callable[..., Operation[Sequence[Changed]]]
@@ -96,8 +93,8 @@ class ErasureOperations(BulkOperations, ScheduleOperations, ClusterOperations, A
             InvalidState: Something remains that needs your decision. ``detail["remaining"]`` has a dictionary for each
                 task or schedule, with the keys ``kind``, ``id``, ``type``, ``state`` and ``cause``.
             WaitTimeout: Something remains after ``timeout``, such as a running cleanup. It has the same ``detail``.
-            PermissionDenied: The API key lacks the ``operator`` role, or is restricted to some queues.
-            Unsupported: The cluster's upgrade to log format 15 has not finished.
+            PermissionDenied: The API key lacks the ``operator`` role, or the owner has work outside the key's queues.
+            Unsupported: The cluster does not use log format 15 yet, or a worker runs tq 0.15.0 or earlier.
             InvalidRequest: The owner is invalid, or owns the calling task.
 
         Example:
@@ -123,63 +120,63 @@ class _Eraser:
         self.result = Erasure(owner)
         self._operations = operations
         self._owner = owner
+        self._is_restricted = False  # Whether the API key is restricted to some queues.
         self._cancelled: set[str] = set()  # A cancellation is audited, so it is not repeated for the tasks it spares.
         self._cleaned_up: set[tuple[str, int]] = set()  # By ID and fencing token, which a retry changes.
         self._blockers: dict[str, str] = {}  # The task that has prevented each purge by ID.
 
     def run(self, end_ms: int) -> Operation[Erasure]:
-        yield from self._check_access()
-        yield from self._cancel()  # After this write, no node answers with older schedules.
-        pause_ms, is_last = POLL_MS_MIN, False
+        self._is_restricted = (yield from self._check(is_start=True)).is_restricted
+        pause_ms, is_first, is_last = POLL_MS_MIN, True, False
         while True:
             schedules = yield from self._remove_schedules()
             tasks = yield from self._list_tasks()
-            if not tasks and not schedules:
+            if not tasks and not schedules and (yield from self._check_hidden(tasks, {}, schedules)).is_erased:
                 return self.result
             causes = yield from self._find_causes(tasks)
             kept = _add_needed(causes, tasks, self._blockers)
             is_waiting = "unfinished" in causes.values()
-            if not is_waiting and len(kept) == len(tasks):
+            if not is_waiting and len(kept) == len(tasks) and (tasks or schedules):
                 raise self._build_error(InvalidState, tasks, causes, schedules)
             if is_last:
                 raise self._build_error(WaitTimeout, tasks, causes, schedules)
-            is_last = self._operations.clock.monotonic_ms() >= end_ms
-            if targets := {task.id for task in tasks if _must_cancel(task)} - self._cancelled:
-                self._cancelled |= targets
-                yield from self._cancel()
+            is_last = not is_first and self._operations.clock.monotonic_ms() >= end_ms
+            is_first = False
+            if targets := [task for task in tasks if _must_cancel(task) and task.id not in self._cancelled]:
+                self._cancelled.update(task.id for task in targets)
+                yield from self._cancel(targets)
+                if not is_last:
+                    continue
             purged = self.result.purged
-            if is_last or not is_waiting:
+            if len(kept) < len(tasks) and (is_last or not is_waiting):
+                if self._is_restricted:  # A hidden cleanup may need these tasks.
+                    yield from self._check_hidden(tasks, causes, schedules)
                 yield from self._purge(tasks, kept)
             if self.result.purged == purged:
                 yield Pause(max(0, min(pause_ms, end_ms - self._operations.clock.monotonic_ms())))
                 pause_ms = min(pause_ms * 2, POLL_MS_MAX)
 
-    def _check_access(self) -> Operation[None]:
-        """Reject the erasure, before any change, if it could miss a task or cancel a cleanup."""
-        caller = yield from self._operations.who_am_i()
-        if not QueueScope(caller.queues).is_unrestricted:
-            raise PermissionDenied(
-                f"cannot erase {self._owner!r}: API key {caller.name} is restricted to the queues "
-                f"{', '.join(caller.queues)}, so it cannot check that nothing is left in the others. Use a key that "
-                "was created with `--role operator` and without `--queue`"
-            )
-        if caller.name and "operate" not in caller.permissions:
-            raise PermissionDenied(
-                f"erasing an owner requires the operate permission, but API key {caller.name} has only: "
-                f"{', '.join(caller.permissions)}. Use a key that was created with `--role operator`",
-                detail={"needed": ["operate"]},
-            )
-        nodes = (yield from self._operations.cluster_status())["nodes"]
-        if max((node.get("log_format") or 0 for node in nodes), default=0) < OWNERS_FORMAT:
-            raise Unsupported(
-                f"cannot erase {self._owner!r} until the cluster uses log format {OWNERS_FORMAT}, because older "
-                "formats would cancel cleanups and miss hooks. Finish the upgrade, which `tq cluster-status` shows"
-            )
+    def _check(self, *, is_start: bool = False) -> Operation[m.CheckErasureReply]:
+        """Ask the leader what is left in any queue. It rejects an erasure that could miss a task or lose a cleanup."""
+        return self._operations.request(
+            lambda rid: m.CheckErasure(rid, self._owner, is_start), m.CheckErasureReply, None
+        )
 
-    def _cancel(self) -> Operation[None]:
-        job = yield from self._operations.cancel_where(owner=self._owner)
-        self.result = attrs.evolve(self.result, cancelled=self.result.cancelled + job.done)
-        self._check_not_stopped(job.stopped_by)
+    def _check_hidden(
+        self, tasks: list[TaskInfo], causes: Mapping[str, str], schedules: list[dict[str, str]]
+    ) -> Operation[m.CheckErasureReply]:
+        """Like ``_check``, but fail with what remains if the erasure has created work that its API key cannot see."""
+        if (reply := (yield from self._check())).has_hidden:
+            hidden = _describe("hidden", "", "", "", "hidden")
+            raise self._build_error(InvalidState, tasks, causes, [*schedules, hidden])
+        return reply
+
+    def _cancel(self, tasks: list[TaskInfo]) -> Operation[None]:
+        """Cancel with a filter, because only that spares cleanups. A restricted API key must name each queue."""
+        for queue in dict.fromkeys(task.queue if self._is_restricted else None for task in tasks):
+            job = yield from self._operations.cancel_where(owner=self._owner, queue=queue)
+            self.result = attrs.evolve(self.result, cancelled=self.result.cancelled + job.done)
+            self._check_not_stopped(job.stopped_by)
 
     def _check_not_stopped(self, stopped_by: str | None) -> None:
         if stopped_by is not None:
@@ -235,7 +232,7 @@ class _Eraser:
         return causes
 
     def _purge(self, tasks: list[TaskInfo], kept: set[str]) -> Operation[None]:
-        if kept:
+        if kept or self._is_restricted:
             changes = yield from self._operations.purge_many([task.id for task in tasks if task.id not in kept])
             count = sum(change.error is None for change in changes)
             for change in changes:
@@ -253,10 +250,11 @@ class _Eraser:
     ) -> TqError:
         rows = [_describe("task", task.id, task.type, task.state, causes.get(task.id, "needed")) for task in tasks]
         rows = sorted(rows + schedules, key=lambda row: [*ADVICE].index(row["cause"]))
-        lines = [f"the erasure of {self._owner!r} is incomplete. {len(rows):,} of its tasks and schedules remain:"]
+        lines = [f"the erasure of {self._owner!r} is incomplete, because some of its tasks or schedules remain:"]
         for cause, advice in ADVICE.items():
             if found := [row for row in rows if row["cause"] == cause]:
-                lines += [advice, *[f"  {row['id']}  {row['type']}  {row['state']}" for row in found[:DESCRIBED_MAX]]]
+                described = [row for row in found[:DESCRIBED_MAX] if row["id"]]
+                lines += [advice, *[f"  {row['id']}  {row['type']}  {row['state']}" for row in described]]
                 lines += [f"  and {len(found) - DESCRIBED_MAX:,} more"] * (len(found) > DESCRIBED_MAX)
         detail: dict[str, Any] = {**attrs.asdict(self.result), "remaining": rows}
         return kind("\n".join([*lines, "Then repeat the erasure."]), detail=detail)

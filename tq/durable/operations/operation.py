@@ -21,6 +21,7 @@ from tq.calls.effects import Effect, Effects
 from tq.calls.gates import gate_of
 from tq.calls.interfaces import AppInterface
 from tq.calls.nodes import NodeTask
+from tq.client.inheritance import is_in_cleanup_block
 from tq.client.restricted_hooks import Route
 from tq.client.specs import TaskSpec
 from tq.client.task_records import Retry
@@ -375,7 +376,8 @@ class DurableOperation(Call):
         """Raise the cancellation of an unwinding task, unless this is a cleanup call that must finish first."""
         unwinding = self.step_log.unwinding
         assert unwinding is not None
-        if not (unwinding.is_cancelled or unwinding.is_replayed) and (yield from self._is_finishing()):
+        is_first = not (unwinding.is_cancelled or unwinding.is_replayed)
+        if self.is_spared or (is_first and (yield from self._is_finishing())):
             self.awaits_ending = False
             yield from self._settle_errors()
             return
@@ -592,6 +594,8 @@ class DurableOperation(Call):
             with unrecorded_clock():  # A replay calls neither middleware nor key functions.
                 value = yield from effects
         except BaseException as error:
+            if self.context.has_tags and isinstance(error, Stopped) and is_in_cleanup_block():
+                self.step_log.has_refused_call = True  # A suspension leaves the rest of this block to a later run.
             yield from self.deliver_error(error)
             raise
         # This is a sleep if this run (`_is_sleeping`) or an earlier one (`kind`) recorded it as one. A sleep has no

@@ -42,6 +42,7 @@ class Call:
         has_undo: Whether this is a step with a compensation.
         returns_none: Whether the call's result is known to be None.
         awaits_ending: Whether the task is unwinding, and the call may be the one to cancel (``unwinding.py``).
+        is_spared: Whether such a call is in a running cleanup block, which the cancellation must not interrupt.
         same_place: Tests whether a record was made at this place in the code, although with other arguments.
         same_call: Tests whether a record was made by an equal call, although after another step.
         can_use: Tests whether an operator may assign another call's entry to this one. None selects the
@@ -64,6 +65,7 @@ class Call:
     has_undo = False
     returns_none = False
     awaits_ending = False
+    is_spared = False
     same_place: RecordTest | None = None
     same_call: RecordTest | None = None
     can_use: EntryTest | None = None

@@ -68,6 +68,7 @@ class StepErrors:
         self.rejected_results: dict[bytes, str] = {}
         # The errors for which `will_retry` has returned True, by the call's key (`tq/durable/retries.py`).
         self.promised: dict[bytes, BaseException] = {}
+        self.has_aborted_cleanup = False  # Whether the task's last error has ended a cleanup (`lost_cleanups.py`).
         # The errors that every later run will raise too, as `id(error) -> (error, operation name)`.
         self._final: dict[int, tuple[BaseException, str]] = {}
         # The function receives a decoded copy of a step's error. This is `id(copy) -> (copy, original)`.

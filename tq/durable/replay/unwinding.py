@@ -10,6 +10,9 @@ the steps before it (``blocks.py``) prove that, and without a proof the cancella
 also detect the cleanup of a function that has swallowed its cancellation, because ``except asyncio.CancelledError``
 does not catch their ``Stopped``. A bare ``except`` does, so the unwinding of such a function counts as failed.
 
+A cancellation by tag or owner must never lose a cleanup. In a task with tags, every call whose own call stack is in a
+cleanup block therefore finishes, even a wait. If a block is interrupted anyway, the unwinding fails.
+
 The function is cancelled in the way that its code expects:
 
 - A ``def`` function and its threads receive ``Stopped`` from each such call.
@@ -27,9 +30,11 @@ from itertools import islice, pairwise
 from typing import Any, Final, Protocol
 
 from tq.attempt.state import AttemptState
+from tq.client.inheritance import is_in_cleanup_block
 from tq.durable.history.entries import Entry, History
 from tq.durable.replay.blocks import REHEARSALS_MAX, Action, Blocks, Failure, Probe
 from tq.durable.replay.branches import Branch, create_stop_error, is_cancellation
+from tq.durable.replay.lost_cleanups import has_aborted_cleanup
 from tq.durable.replay.matching import Call
 from tq.durable.replay.sequencer import Sequencer
 from tq.model.step_record import Kind
@@ -92,6 +97,7 @@ class Unwinding:
         if self.is_cancelled and self._log.is_async and current_loop_task() not in self.earlier_tasks:
             return  # The cleanup has started this coroutine or thread.
         call.awaits_ending = True
+        call.is_spared = self._log.context.has_tags and is_in_cleanup_block()
         self._stopped.add(branch)
         if not self.is_cancelled:
             self._interrupted.setdefault(branch, Failure(call.key, (call.name, "")))
@@ -119,6 +125,18 @@ class Unwinding:
             "steps outside an exception handler, so the steps of enclosing `finally` and `with` blocks may be missing. "
             "Clean up by hand, and catch `Exception` instead of `BaseException` or everything."
         )
+
+    def find_aborted_error(self, ending: BaseException | None) -> Fatal | None:
+        """Return the error with which the unwinding ends if the function's exception has left a cleanup unfinished."""
+        if ending is None or not self._log.context.has_tags or not has_aborted_cleanup(ending):
+            return None
+        error = Fatal(
+            "a `finally` block or a context manager's exit had begun before the task was stopped, and did not finish. "
+            "Do its remaining work manually. A cancellation waits for the steps, sleeps and waits that such a block "
+            "calls directly, so move its other slow code into a step."
+        )
+        error.__cause__ = ending
+        return error
 
     def _find_interrupted(self) -> list[Failure]:
         """Return the call at which the current branch was cancelled, or else that of a branch it may have awaited."""
@@ -159,7 +177,7 @@ class Unwinding:
     def may_finish(self, call: Call) -> bool:
         """Return whether it is worth finding out if this call without an outcome is a cleanup call."""
         blocks = self._log.blocks
-        return call.has_effect and blocks is not None and blocks.probe is None
+        return call.has_effect and not call.is_spared and blocks is not None and blocks.probe is None
 
     def review(self, call: Call, branch: Branch, handled: BaseException | None) -> Action:
         """Ask for the next probe that could show that the call is a cleanup call.
@@ -201,7 +219,7 @@ class Unwinding:
 
     def is_finishing(self, call: Call) -> bool:
         blocks = self._log.blocks
-        return blocks is not None and call.has_effect and call.key in blocks.findings.cleanup_keys
+        return call.is_spared or (blocks is not None and call.has_effect and call.key in blocks.findings.cleanup_keys)
 
     @contextmanager
     def delaying_cancellation(self, call: Call) -> Iterator[None]:

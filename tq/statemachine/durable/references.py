@@ -25,11 +25,13 @@ from typing import Final, NamedTuple
 
 from tq import limits
 from tq.model.enums import FINAL_STATES, Reason, State
+from tq.model.owners import is_cleanup
 from tq.model.task_spec import PROMISE_ID_PREFIX, Spec, parse
 from tq.statemachine import replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import cancelled_children, record_ids
+from tq.statemachine.log_formats import OWNERS_FORMAT
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
@@ -185,10 +187,21 @@ def close_promises(ctx: ApplyContext, task: Task) -> None:
 
     The cancellation runs later as background work (``ABANDON``), which leaves a promise open if another task waits for
     it. Each promise is marked ``_CLOSED``, so that a retry of the task can find and reopen it.
+
+    A promise that a ``finally`` block has requested stays open during the task's cleanup, which may still wait for it.
     """
     open_ids = [id for id, _value in _owned_promises(ctx, task) if is_open_promise(ctx.txn, id)]
+    if open_ids and task.is_cleaning_up and ctx.state_format >= OWNERS_FORMAT and not _is_cleanup(ctx, task.id):
+        open_ids = [id for id in open_ids if not _is_cleanup(ctx, id)]
     ctx.txn.put_many(Table.KEYS, [(keys.owned_promise(task.id, id), _CLOSED) for id in open_ids])
     queue_cancellations(ctx, task, open_ids)
+
+
+def _is_cleanup(ctx: ApplyContext, id: bytes) -> bool:
+    raw = ctx.txn.get(Table.SPECS, id) or b""
+    ctx.read_bytes += len(raw)
+    spec = parse(raw)
+    return is_cleanup(spec.tags, dict(spec.headers))
 
 
 def queue_cancellations(ctx: ApplyContext, task: Task, open_ids: list[bytes]) -> None:

@@ -13,6 +13,7 @@ from tq import limits
 from tq.model import cbor
 from tq.model.enums import FINAL_STATES, Reason, State
 from tq.model.explain_facts import Clause, CleanupStatus, clause, format_error
+from tq.model.step_record import ABORTED_CLEANUP_ROW
 from tq.model.task_spec import parse
 from tq.statemachine import stored_text
 from tq.statemachine.attempts import history
@@ -153,6 +154,8 @@ class _Search:
         cleanup = cleanup_record.read(self._txn, task.id) if header.is_durable else None
         if cleanup is not None and cleanup.unwinding is not None and cleanup.unwinding.progress == Progress.FAILED:
             yield _Finding("failed", task.id, clause("cleanup.not_unwound"), is_unwinding=True)
+        elif not header.has_successor and self._has_aborted_cleanup(task, cleanup):
+            yield _Finding("failed", task.id, clause("cleanup.not_unwound"), is_unwinding=True)
         if header.undo_ms:
             yield _Finding("stuck" if header.is_undone else "scheduled", task.id, clause("cleanup.not_compensated"))
         if not header.is_undone or header.has_successor:
@@ -168,6 +171,13 @@ class _Search:
                 yield self._follow(id)
                 return  # The remaining compensations come after this one.
             yield _Finding("failed", id, clause("cleanup.ended", state=state.name.lower()))
+
+    def _has_aborted_cleanup(self, task: Task, cleanup: cleanup_record.Cleanup | None) -> bool:
+        """Return whether the error that has ended the task was raised in one of its cleanup blocks."""
+        ending_number = 0 if cleanup is None or cleanup.unwinding is None else cleanup.unwinding.ending_number
+        count = ending_number or step_log.count_records(self._txn, task)
+        rows = (self._txn.get(Table.HISTORY, keys.step_log_row(task.id, number)) for number in range(count)[-2:])
+        return any(row is not None and row[step_log.TIME_BYTES :] == ABORTED_CLEANUP_ROW for row in rows)
 
     def _follow(self, id: bytes) -> _Finding:
         """Follow the waits of an unfinished item to the task that must make progress next."""

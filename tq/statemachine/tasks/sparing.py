@@ -89,7 +89,7 @@ def _mark(ctx: ApplyContext, id: bytes, call_tags: tuple[str, ...]) -> None:
     spec = parse(raw := _read(ctx, id))
     has_two_owners = len({owner_of(spec.tags), owner_of(call_tags)} - {None}) == 2
     marks = [SHARED_TAG] * (has_two_owners or SHARED_TAG in call_tags) + [CLEANUP_TAG] * (CLEANUP_TAG in call_tags)
-    tags = tuple(dict.fromkeys([*spec.tags, *marks]))[: limits.TAGS_MAX]
+    tags = tuple(dict.fromkeys([*spec.tags, *marks]))
     if not spec.tags or tags == spec.tags:
         return
     # Repeats are compared without these tags, so the task keeps its content hash.

@@ -4,7 +4,8 @@ The cancellation is an ordinary one, so the holder's hook and cleanup run, and t
 any successor does (``stopping_holders.py``). Only a task that is being created cancels anything. A rejected submission
 therefore has no effect, and neither has a repeat, which is recognized before its key is looked at (``duplicates.py``).
 
-A compensation is never cancelled, because the newer task does not undo its step. The new task waits for it instead.
+A compensation is never cancelled, because the newer task does not undo its step. Neither are its descendants, unless
+their own parent replaces them. The new task waits instead.
 Any other holder's work passes to the new task, which is therefore spared like that holder (``sparing.py``).
 
 The policy belongs to the submission, and the stored task has a plain unique key. Workers of any release can therefore
@@ -17,6 +18,7 @@ rule thus covers restricted API keys on every route, including the schedules and
 from collections.abc import Sequence
 
 from tq import limits
+from tq.auth.permissions import QueueScope
 from tq.errors import Conflict, to_wire
 from tq.model.enums import SubmitOutcome
 from tq.model.task_spec import ON_DONE, UNIQUE_CANCEL, Spec, as_stored, encode_with, options_of, parse_valid
@@ -97,7 +99,8 @@ def cancel_holders(ctx: ApplyContext, spec: Spec) -> list[bytes]:
     cancelled = []
     for id in stopping_holders.list_holders(ctx.txn, keys.hash_key(spec.unique[0])):
         holder = must_load(ctx, id)
-        if not stopping_holders.is_compensation(ctx.txn, holder):
+        is_sibling = spec.kept_for is not None and stopping_holders.is_referenced(ctx.txn, spec.kept_for, id)
+        if is_sibling or not stopping_holders.is_compensation(ctx.txn, holder):
             withdrawals.record(ctx, holder, successor=spec.id)
             cancel_task(ctx, holder, limits.CANCEL_GRACE_MS_DEFAULT)
             cancelled.append(id)
@@ -110,10 +113,16 @@ def _find_obstacle(
     """Return why a task may not cancel a holder of its own type. ``accepted`` is a holder from the same batch."""
     if accepted is not None and accepted.unique_ms is not None:
         return stored_text.HOLDER_IS_TIMED
-    if spec.queue != (ctx.queues.name_of(must_load(ctx, holder).queue) if accepted is None else accepted.queue):
+    holder_queue = ctx.queues.name_of(must_load(ctx, holder).queue) if accepted is None else accepted.queue
+    if holder_queue != spec.queue and not _is_visible_to_submitters(ctx, spec.queue, holder_queue):
         return stored_text.HOLDER_IN_OTHER_QUEUE
     is_needed = any(parent == holder and condition != ON_DONE for parent, condition in spec.depends_on)
     return stored_text.HOLDER_IS_NEEDED if is_needed or (accepted is not None and is_workflow) else None
+
+
+def _is_visible_to_submitters(ctx: ApplyContext, queue: str, holder_queue: str) -> bool:
+    scopes = [QueueScope(key.queues) for key in ctx.keyring.active.values() if set(key.permissions) != {"read"}]
+    return all(holder_queue in scope for scope in scopes if queue in scope)
 
 
 def _conflict(holder: bytes, obstacle: stored_text.Template) -> Conflict:

@@ -6,7 +6,7 @@ attempts), and the spec (tags, payload).
 
 A command uses the log format 1 array ``[state, queue, type, tag, ended_before_ms]`` when that is enough. Otherwise it
 appends ``states, id_prefix, worker, error, created_since_ms, created_before_ms, ended_since_ms``, then ``place``,
-``payload``, ``unique_key``, and ``key, message, id_suffix`` if needed.
+``payload``, ``unique_key``, ``key, message, id_suffix``, and ``owner`` if needed.
 """
 
 import json
@@ -20,6 +20,7 @@ from tq import limits
 from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.errors import InvalidRequest
 from tq.model.enums import CRON_HEADER, FINAL_STATES, KEY_HELD, KEY_STATUSES, PROMISE_KEY_HEADER, STATE_GROUPS, State
+from tq.model.owners import OWNER_PREFIX, owner_tag
 from tq.model.task_spec import Spec, parse
 from tq.statemachine import format_version, replay_only
 from tq.statemachine.attempts import history
@@ -37,7 +38,7 @@ from tq.store.txn import ReadTxn
 _SEARCH_FIELDS: Final = ("payload", "key", "message")
 _STRING_FIELDS: Final = ("queue", "type", "tag", "id_prefix", "id_suffix", "worker", "error", "place", *_SEARCH_FIELDS)
 _TIME_FIELDS: Final = ("created_since_ms", "created_before_ms", "ended_since_ms", "ended_before_ms")
-_FIELDS: Final = ("state", *_STRING_FIELDS, *_TIME_FIELDS, "unique_key")
+_FIELDS: Final = ("state", *_STRING_FIELDS, *_TIME_FIELDS, "unique_key", "owner")
 
 STATES_BY_NAME: Final = {state.name.lower(): state for state in State}
 _STATE_CONSTRAINT: Final = (
@@ -67,6 +68,7 @@ class Filter:
         key: The task's unique, debounce, order, idempotency or promise key, or the name of its schedule.
         message: Text in the message of the last error, ignoring ASCII case. Only a worker's errors are searched,
             because the broker's own can name hidden tasks.
+        owner: The task's owner, if ``tag`` is set too. An owner alone becomes ``tag``, which every log format has.
     """
 
     states: tuple[State, ...] | None = None
@@ -86,6 +88,7 @@ class Filter:
     key: str | None = None
     message: str | None = None
     id_suffix: str | None = None
+    owner: str | None = None
 
     @classmethod
     def from_map(cls, fields: dict[str, Any]) -> Filter:
@@ -115,6 +118,9 @@ class Filter:
                 raise InvalidRequest.of(f"filter.{field}", "", "the text to search for must not be empty")
         times = {field: _check_time(field, fields.get(field)) for field in _TIME_FIELDS}
         unique_key = _check_key_status(fields.get("unique_key"))
+        if (owner := fields.get("owner")) is not None:
+            tag = owner_tag(owner)
+            texts |= {"tag": tag} if texts["tag"] is None else {"owner": owner}
         return cls(states, **texts, **times, unique_key=unique_key)  # type: ignore[arg-type]
 
     @classmethod
@@ -132,7 +138,7 @@ class Filter:
             *more,
             *[None] * 10,
         ][:10]
-        key, message, suffix = more[10:] or [None] * 3
+        key, message, suffix, owner = [*more[10:], *[None] * 4][:4]
         if prefix is not None and not (prefix.__class__ is str and _ID_PREFIX.fullmatch(prefix)):
             raise InvalidRequest.of("filter.id_prefix", prefix, "must be 1 to 32 hexadecimal digits")
         return cls(
@@ -154,6 +160,7 @@ class Filter:
             _check_string("key", key),
             _check_string("message", message),
             _check_string("id_suffix", suffix),
+            _check_string("owner", owner),
         )
 
     def to_map(self) -> dict[str, Any]:
@@ -178,7 +185,8 @@ class Filter:
             self.ended_since_ms,
         ]
         original_fields: list[object] = [single_state, self.queue, self.type, self.tag, self.ended_before_ms]
-        if (searches := [self.key, self.message, self.id_suffix]) != [None] * 3:
+        searches = [self.key, self.message, self.id_suffix, *([] if self.owner is None else [self.owner])]
+        if searches != [None] * 3:
             return [*original_fields, *added_fields, self.place, self.payload, self.unique_key, *searches]
         if self.unique_key is not None:
             return [*original_fields, *added_fields, self.place, self.payload, self.unique_key]
@@ -258,9 +266,10 @@ class Matcher:
         self._ended = _pack_range(task_filter.ended_since_ms, task_filter.ended_before_ms)
         self._tag = task_filter.tag
         self._tag_bytes = (task_filter.tag or "").encode()
+        self._owner = task_filter.owner
         self._payload_needles = None if task_filter.payload is None else _encoded_variants(task_filter.payload)
         self._key = task_filter.key
-        self.reads_specs = (task_filter.tag, task_filter.payload, task_filter.key) != (None,) * 3
+        self.reads_specs = (task_filter.tag, task_filter.owner, task_filter.payload, task_filter.key) != (None,) * 4
         self._message = None if task_filter.message is None else task_filter.message.encode().lower()
         self._error = task_filter.error
         self._error_suffix = f".{task_filter.error}"  # The filter may omit the module of the error's class.
@@ -421,6 +430,8 @@ class Matcher:
         self.row_reads += 1
         self.spec_bytes += len(raw)
         if self._tag is not None and (self._tag_bytes not in raw or self._tag not in parse(raw).tags):
+            return False
+        if self._owner is not None and OWNER_PREFIX + self._owner not in parse(raw).tags:
             return False
         if self._key is not None and (
             self._key.encode() not in raw or self._key not in _list_keys(parse(raw), self._state_format)

@@ -13,6 +13,7 @@ from tq.durable.context import has_used_attempts
 from tq.durable.retries import classify_error
 from tq.errors import InvalidState
 from tq.model.enums import FAIL, Reason
+from tq.model.owners import merge_passed_on
 from tq.model.programming_errors import PROGRAMMING_ERROR_NAMES
 from tq.model.reports import FATAL_REASON
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
@@ -56,9 +57,8 @@ class BatchContext(AttemptContext):
             first.give_up_on,
         )
         self.items = self.passed = items
-        self.inherited_tags = tuple(
-            tag for tag in first.inherited_tags if all(tag in item.context.inherited_tags for item in items)
-        )
+        self.inherited_tags = merge_passed_on([item.context.inherited_tags for item in items])
+        self.side_state.omits_marks = first.side_state.omits_marks
         # The item with the latest deadline decides whether any is retried in time.
         backoff = items[deadlines.index(self.deadline)].context.side_state.backoff
         self.side_state.backoff = backoff if backoff is None or len(items) == 1 else backoff._replace(next_run=None)
