@@ -65,7 +65,7 @@ RULES = {
             "Workers write with them.": "RegisterWorker DeregisterWorker ClaimTask TaskResult Heartbeat Progress "
             "Checkpoint AppendSteps HoldUndos AcquireLimits SettleLimits DeclareCrons",
             "They change other state.": "SetQueue DrainWorker ChangeCluster Keys StopJob Publish UpdateKeyValues "
-            "ChangeLimit OfferLimit SetCron LogOut ReportOutbox",
+            "ChangeLimit OfferLimit SetCron LogOut ReportOutbox CheckErasure",
         },
     ),
     "_list_task_ids: an unknown outcome names its tasks": (

@@ -172,6 +172,7 @@ def _record_end(context: DurableContext, step_log: StepLog, outcome: AttemptOutc
     if is_bug and not context.cancelled and any(not pending.is_cancelled for pending in step_log.errors.pending):
         step_log.record_failed_attempt(is_last=False)  # The fix may be in the step that has raised the error.
     has_succeeded = kind in (COMPLETE, CONTINUE, FOLLOW)  # It returned a result or a workflow, or continues as new.
+    is_last = False
     if not has_succeeded and not step_log.is_stopping and not context.cancelled:
         is_last = kind == FAIL and _is_last(context, FailureBody.decode(body))
         step_log.record_failed_attempt(is_last=is_last)
@@ -179,12 +180,22 @@ def _record_end(context: DurableContext, step_log: StepLog, outcome: AttemptOutc
             # Such a history has no record that lists what to retry. A step whose latest record is a try runs again.
             for key, name in step_log.errors.rejected_results.items():
                 step_log.append(step_record.encode_try(key, name, 0), continues=False, tries=0)
-        if step_log.errors.has_aborted_cleanup and step_log.writer.next_unsent_number and not step_log.is_unwinding:
-            step_log.write_notes()
-            step_log.append(step_record.ABORTED_CLEANUP_ROW, continues=False)
-        if is_last and step_log.is_settled:
-            step_log.write_notes()  # The broker recognizes only the exact row.
-            step_log.append_if_room(step_record.SETTLED_ROW)
+    if context.has_tags and not has_succeeded and _leaves_cleanup_undone(step_log):
+        step_log.write_notes()  # The broker recognizes only the exact rows.
+        step_log.append(step_record.ABORTED_CLEANUP_ROW, continues=False)
+    if is_last and step_log.is_settled:
+        step_log.write_notes()
+        step_log.append_if_room(step_record.SETTLED_ROW)
+
+
+def _leaves_cleanup_undone(step_log: StepLog) -> bool:
+    """Return whether the task would lose a cleanup if it never ran again."""
+    if not step_log.writer.next_unsent_number or step_log.is_unwinding or step_log.divergence is not None:
+        return False
+    is_unwound_later = step_log.is_durable and step_log.children is not None
+    has_passed_over = step_log.blocks is not None and step_log.blocks.has_passed_over
+    has_open_block = step_log.has_refused_call or has_passed_over
+    return step_log.errors.has_aborted_cleanup or (has_open_block and not is_unwound_later)
 
 
 def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:

@@ -3,6 +3,7 @@
 from typing import Any
 
 from tq import limits
+from tq.auth.permissions import QueueScope
 from tq.errors import Conflict
 from tq.model.enums import STEP_HEADER, SubmitOutcome
 from tq.model.task_spec import Spec
@@ -25,8 +26,7 @@ def validate(model: Model, spec: Spec) -> list[Any] | None:
 def cancel_holders(model: Model, spec: Spec) -> None:
     assert spec.unique is not None
     for id in sorted(model.holders(spec.unique[0])):
-        submitter = model.tasks.get(spec.kept_for)
-        if (submitter and id in submitter.references) or not is_compensation(model, model.tasks[id]):
+        if not is_compensation(model, model.tasks[id]):
             model.withdraw(id, limits.CANCEL_GRACE_MS_DEFAULT)
 
 
@@ -36,3 +36,8 @@ def is_compensation(model: Model, task: Task) -> bool:
     for id in ids:
         ids += [each.id for each in model.tasks.values() if id in each.references and each.id not in ids]
     return any(STEP_HEADER in dict(model.tasks[id].spec.headers) for id in ids)
+
+
+def _is_hidden(model: Model, queue: str, holder_queue: str) -> bool:
+    keys = [key for key in model.keys.keys.values() if key["ended_ms"] is None and set(key["permissions"]) != {"read"}]
+    return any(queue in (scope := QueueScope(tuple(key["queues"]))) and holder_queue not in scope for key in keys)

@@ -6,6 +6,8 @@ import pytest
 
 from tq import App, Debounce, Fatal, Finished, InvalidRequest, Retry, Unique, group, sleep, step
 from tq.model.owners import owner_of
+from tq.statemachine import format_version
+from tq.statemachine.commands import admin
 from tq.testing import memory_broker
 
 ACME = "tq-owner:acme"
@@ -317,3 +319,48 @@ def test_an_earlier_log_format_accepts_repeats_from_other_owners_and_cleanups(ap
             assert index.options(owner=owner).submit().outcome == "duplicate"
             edit.options(owner=owner).submit().result()
         assert [task.tags for task in broker.client.list_all(type="index")] == [("t", ACME)]
+
+
+@pytest.mark.no_keys(reason="the fixture creates its keys in the newest format")
+def test_a_cleanup_is_not_marked_while_an_older_repeat_would_conflict(app, monkeypatch):
+    monkeypatch.setattr(format_version, "FORMATS", range(1, 15))
+    monkeypatch.setattr(admin, "FORMAT", 14)
+    index = declare(app, "index", tags=["t"])
+    edit = app.task(name="edit")(lambda: in_finally(index.submit, lambda: None))
+    with memory_broker() as broker:
+        broker.run(app)
+        edit.submit().result()
+        assert [task.tags for task in broker.client.list_all(type="index")] == [("t",)]
+        with pytest.raises(InvalidRequest, match="at most 32 tags"):
+            broker.client.submit("index", tags=[*map(str, range(32)), "tq-cleanup"])
+
+
+@pytest.mark.parametrize(("count", "owner"), [(32, None), (31, "acme")])
+def test_marks_do_not_count_toward_the_limit_on_tags(app, broker, count, owner):
+    refund = declare(app, "refund", tags=list(map(str, range(count))), delay=300)
+    order = app.task(name="order", owner=owner)(lambda: in_finally(refund.submit, lambda: None))
+    broker.run(app)
+    order.submit().result()
+    assert (broker.client.cancel_where(tag="0").spared, states(broker, "refund")) == (1, ["scheduled"])
+    with pytest.raises(InvalidRequest, match="at most 32 tags"):
+        broker.client.submit("refund", tags=[*map(str, range(33)), "tq-cleanup"])
+
+
+@pytest.mark.parametrize("second", ["bolt", None])
+@pytest.mark.parametrize("options", [{}, {"owner": None}, {"owner": "own"}])
+def test_a_batch_with_several_owners_creates_no_task_without_one(broker, second, options):
+    app, errors = App(), []
+    child = declare(app, "child")
+
+    @app.batch_task(name="send", size=2)
+    def send(items: list[int]) -> None:
+        try:
+            child.options(**options).submit()
+        except InvalidRequest as error:
+            errors.append("different owners" in str(error))
+
+    broker.run(app)
+    handles = [send.options(owner=owner).submit(1) for owner in ("acme", second)]
+    handles[0].result()
+    created = [owner_of(task.tags) for task in broker.client.list_all(type="child")]
+    assert (errors, created) == (([], [options["owner"]]) if options else ([True], []))

@@ -106,6 +106,42 @@ def test_compensation_that_holds_the_key_is_not_cancelled(broker, rival, seconds
         assert (done[0], later.ended_at - earlier.ended_at > 99) == ("first", True)
 
 
+@pytest.mark.parametrize("route", ["child", "member", "grandchild", "replaced"])
+def test_task_that_a_compensation_awaits_is_not_cancelled(broker, route):
+    app, done = App(), []
+    note = step(name="note")(lambda text: done.append(text))
+
+    @app.durable_task(name="restock", unique=NEWEST)
+    def restock(name: str) -> None:
+        sleep(100)
+        note(name)
+
+    middle = app.durable_task(name="middle")(lambda: restock.task("undo").result())
+
+    @app.durable_task(name="release")
+    def release() -> None:
+        if route == "replaced":
+            restock.submit("outdated")
+        call = middle.task() if route == "grandchild" else restock.task("undo")
+        (group([call]) if route == "member" else call).result()
+
+    reserve = step(name="reserve", undo=release)(lambda: None)
+
+    @app.durable_task(name="order")
+    def order() -> None:
+        reserve()
+        raise Fatal("declined")
+
+    broker.run(app)
+    saga = order.submit()
+    broker.advance(10)
+    restock.submit("newer")
+    broker.advance(150)
+    assert done == ["undo"]
+    broker.advance(100)
+    assert (done, saga.explain().facts["cleanup"]) == (["undo", "newer"], "complete")
+
+
 def test_replayed_submission_does_not_cancel_its_successor(broker):
     documents, runs = Documents(), []
 

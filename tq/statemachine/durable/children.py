@@ -28,6 +28,7 @@ def submit_children(ctx: ApplyContext, command: SubmitChildren) -> object:
     response: Any = superseding.check_submitter(ctx, command.specs, command.parent) or submit_scoped(ctx, command)
     if not isinstance(response, TqError):
         task_items, group_items = response if command.groups else (response, [])
+        superseding.cancel_siblings(ctx, command.specs, command.parent)
         references.add_submitted(ctx, command.parent, list(_outermost_ids(ctx, command, [*task_items, *group_items])))
         result_types.expect(ctx, command.parent, command.specs, task_items)
         # Only the references show whether a child is part of the cleanup for which it has begun to wait.

@@ -13,7 +13,7 @@ from tq import limits
 from tq.model import cbor
 from tq.model.enums import FINAL_STATES, Reason, State
 from tq.model.explain_facts import Clause, CleanupStatus, clause, format_error
-from tq.model.step_record import ABORTED_CLEANUP_ROW
+from tq.model.step_record import ABORTED_CLEANUP_ROW, SETTLED_ROW
 from tq.model.task_spec import parse
 from tq.statemachine import stored_text
 from tq.statemachine.attempts import history
@@ -173,11 +173,12 @@ class _Search:
             yield _Finding("failed", id, clause("cleanup.ended", state=state.name.lower()))
 
     def _has_aborted_cleanup(self, task: Task, cleanup: cleanup_record.Cleanup | None) -> bool:
-        """Return whether the error that has ended the task was raised in one of its cleanup blocks."""
+        """Return whether the task's last run has left a cleanup block unfinished, and no unwinding can finish it."""
         ending_number = 0 if cleanup is None or cleanup.unwinding is None else cleanup.unwinding.ending_number
         count = ending_number or step_log.count_records(self._txn, task)
-        rows = (self._txn.get(Table.HISTORY, keys.step_log_row(task.id, number)) for number in range(count)[-2:])
-        return any(row is not None and row[step_log.TIME_BYTES :] == ABORTED_CLEANUP_ROW for row in rows)
+        rows = [self._txn.get(Table.HISTORY, keys.step_log_row(task.id, number)) or b"" for number in range(count)[-2:]]
+        records = [row[step_log.TIME_BYTES :] for row in rows]
+        return records[-1:] == [ABORTED_CLEANUP_ROW] or records == [ABORTED_CLEANUP_ROW, SETTLED_ROW]
 
     def _follow(self, id: bytes) -> _Finding:
         """Follow the waits of an unfinished item to the task that must make progress next."""

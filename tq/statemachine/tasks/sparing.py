@@ -10,12 +10,12 @@ from tq import limits
 from tq.model.enums import FINAL_STATES, HOOK_HEADER, JOB_CANCEL, JOB_PURGE, State, SubmitOutcome
 from tq.model.owners import CLEANUP_TAG, OWNER_PREFIX, SHARED_TAG, is_cleanup, owner_of
 from tq.model.positions import SUBMIT_ITEM_ID, SUBMIT_ITEM_OUTCOME
-from tq.model.task_spec import Spec, encode_with, options_of, parse
+from tq.model.task_spec import PROMISE_ID_PREFIX, Spec, encode_with, options_of, parse
 from tq.statemachine import format_version
 from tq.statemachine.apply_context import ApplyContext, ReadContext
 from tq.statemachine.durable import awaited_children
 from tq.statemachine.log_formats import OWNERS_FORMAT
-from tq.statemachine.tasks.task import Task, read_task
+from tq.statemachine.tasks.task import HAS_CHILDREN, Task, read_task
 from tq.statemachine.tasks.transitions import load, save
 from tq.statemachine.workflows import group, records
 from tq.statemachine.workflows.group_record import Group
@@ -83,14 +83,19 @@ def mark_replacement(ctx: ApplyContext, spec: Spec, replaced_id: bytes) -> None:
 
 
 def _mark(ctx: ApplyContext, id: bytes, call_tags: tuple[str, ...]) -> None:
-    """Record that the unfinished task ``id`` also does the work of a call that has these tags."""
-    if not call_tags or (task := load(ctx, id)) is None or task.state in FINAL_STATES:
+    """Record that the unfinished task or keyed promise ``id`` also does the work of a call that has these tags."""
+    if not call_tags or (task := load(ctx, id)) is None:
         return
-    spec = parse(raw := _read(ctx, id))
-    has_two_owners = len({owner_of(spec.tags), owner_of(call_tags)} - {None}) == 2
+    if task.state in FINAL_STATES and not id.startswith(PROMISE_ID_PREFIX):
+        return
+    spec, caller = parse(raw := _read(ctx, id)), owner_of(call_tags)
+    has_two_owners = len({owner_of(spec.tags), caller} - {None}) == 2
     marks = [SHARED_TAG] * (has_two_owners or SHARED_TAG in call_tags) + [CLEANUP_TAG] * (CLEANUP_TAG in call_tags)
-    tags = tuple(dict.fromkeys([*spec.tags, *marks]))
-    if not spec.tags or tags == spec.tags:
+    # A promise that was completed before its first request has had no caller from which to inherit an owner.
+    is_unclaimed = task.state in FINAL_STATES and owner_of(spec.tags) is None and not task.flags & HAS_CHILDREN
+    adopted = [OWNER_PREFIX + caller] if caller and is_unclaimed and len(spec.tags) < limits.TAGS_MAX else []
+    tags = tuple(dict.fromkeys([*spec.tags, *adopted, *marks]))
+    if not (spec.tags or adopted) or tags == spec.tags:
         return
     # Repeats are compared without these tags, so the task keeps its content hash.
     if len(marked := encode_with(spec._replace(tags=tags), options_of(raw))) <= limits.SPEC_BYTES_MAX:

@@ -6,13 +6,14 @@ therefore has no effect, and neither has a repeat, which is recognized before it
 
 A compensation is never cancelled, because the newer task does not undo its step. Neither are its descendants, unless
 their own parent replaces them. The new task waits instead.
+
 Any other holder's work passes to the new task, which is therefore spared like that holder (``sparing.py``).
 
 The policy belongs to the submission, and the stored task has a plain unique key. Workers of any release can therefore
 run the task, and a retry or rerun of it cannot cancel a newer one.
 
-A holder must be in the new task's queue, because the permission to submit to a queue includes cancelling its tasks. The
-rule thus covers restricted API keys on every route, including the schedules and compensations that the broker submits.
+Every API key that may submit to the new task's queue must have access to the holder's queue too, which lets it cancel
+the holder anyway. That covers every route, including the schedules and compensations that the broker submits.
 """
 
 from collections.abc import Sequence
@@ -99,12 +100,32 @@ def cancel_holders(ctx: ApplyContext, spec: Spec) -> list[bytes]:
     cancelled = []
     for id in stopping_holders.list_holders(ctx.txn, keys.hash_key(spec.unique[0])):
         holder = must_load(ctx, id)
-        is_sibling = spec.kept_for is not None and stopping_holders.is_referenced(ctx.txn, spec.kept_for, id)
-        if is_sibling or not stopping_holders.is_compensation(ctx.txn, holder):
-            withdrawals.record(ctx, holder, successor=spec.id)
-            cancel_task(ctx, holder, limits.CANCEL_GRACE_MS_DEFAULT)
+        if not stopping_holders.is_compensation(ctx.txn, holder):
+            _cancel(ctx, holder, spec.id)
             cancelled.append(id)
     return cancelled
+
+
+def cancel_siblings(ctx: ApplyContext, raws: Sequence[bytes], parent_id: bytes) -> None:
+    """Cancel the children that a compensation or its descendant has just replaced, which ``cancel_holders`` spares.
+
+    Call this before the parent refers to the new children, so that a repeat cancels nothing.
+    """
+    parent = load(ctx, parent_id)
+    if parent is None or not stopping_holders.is_compensation(ctx.txn, parent):
+        return
+    for position, submitted in parse_valid(raws, ctx.spec_format).items():
+        spec = ctx.manifests.preview_parsed(submitted, raws[position])
+        if spec.unique is not None and spec.unique[1] == UNIQUE_CANCEL:
+            holders = stopping_holders.list_holders(ctx.txn, keys.hash_key(spec.unique[0]))
+            siblings = [id for id in holders if stopping_holders.is_referenced(ctx.txn, parent_id, id)]
+            for id in siblings if spec.id in holders and spec.id not in siblings else ():
+                _cancel(ctx, must_load(ctx, id), spec.id)
+
+
+def _cancel(ctx: ApplyContext, holder: t.Task, successor: bytes) -> None:
+    withdrawals.record(ctx, holder, successor=successor)
+    cancel_task(ctx, holder, limits.CANCEL_GRACE_MS_DEFAULT)
 
 
 def _find_obstacle(

@@ -76,6 +76,7 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.BeginJob: [(b"j" * 16, "cancel", {"queue": "salaries"}), (b"j" * 16, "cancel", {})],
     m.Jobs: [(), (THEIR_JOB,), (NOWHERE,)],
     m.StopJob: [(THEIR_JOB,)],
+    m.CheckErasure: [("acme",)],  # It reveals only whether this owner has hidden work.
     m.DryRun: [
         ("cancel", {}),
         ("cancel", {"queue": "salaries"}),

@@ -23,8 +23,9 @@ from tq import (
     sleep,
     step,
 )
-from tq.client.operations.api_keys import Visitor
-from tq.client.operations.tasks import Operations
+from tq.model.enums import Feature
+from tq.statemachine import format_version
+from tq.statemachine.commands import admin
 from tq.testing import memory_broker
 
 DAY = 86_400
@@ -68,9 +69,13 @@ def test_invalid_owner_erases_nothing(broker, owner):
     assert [task.state for task in broker.client.list_all()] == ["pending"]
 
 
-def test_owner_and_tag_are_not_combined(broker):
-    with pytest.raises(InvalidRequest, match="cannot be combined"):
-        broker.client.cancel_where(owner="acme", tag="mail")
+def test_owner_is_combined_with_a_tag(broker):
+    client = broker.client
+    ids = [client.submit("work", owner=owner, tags=[tag]).id for owner in ("acme", "bolt") for tag in ("mail", "sms")]
+    client.submit("work", owner="acme", tags=["mail", "tq-cleanup"])
+    job = client.cancel_where(owner="acme", tag="mail")
+    assert (job.done, job.spared, job.filter) == (1, 1, {"owner": "acme", "tag": "mail"})
+    assert [task.id for task in client.list_all(owner="acme", tag="mail", state="cancelled")] == ids[:1]
 
 
 @pytest.mark.parametrize("waits", [True, False])
@@ -206,6 +211,21 @@ def test_shared_task_keeps_running_and_keeps_its_result(app, broker):
         assert handle.result() == 7
 
 
+@pytest.mark.parametrize("callers", [["acme"], ["acme", "bolt"], [None, "acme"]])
+def test_promise_that_was_completed_early_belongs_to_its_first_caller(app, broker, callers):
+    address = app.promise("address", str)
+    ship = app.durable_task(name="ship")(lambda: address.task(key="order-1").result())
+    broker.run(app)
+    address.complete("order-1", "Main Street")
+    for owner in callers:
+        assert ship.options(owner=owner).submit().result() == "Main Street"
+    if "bolt" in callers:
+        assert remaining(broker) == [("address", "shared")]
+    else:
+        broker.client.erase("acme")
+        assert len(broker.client.list(type="address").tasks) == (None in callers)
+
+
 def test_declared_schedule_is_paused_and_reported(app, broker):
     app.cron("@yearly", name="report")(app.task(name="report", owner="acme")(lambda: None))
     broker.run(app)
@@ -230,24 +250,61 @@ def test_async_client_erases(broker):
     assert asyncio.run(broker.async_client.erase("acme", timeout=0)) == Erasure("acme", cancelled=1, purged=1)
 
 
-@pytest.mark.parametrize(
-    ("method", "answer", "error"),
-    [
-        ("who_am_i", Visitor("ops", ("submit", "read", "operate"), ("mail*",)), PermissionDenied),
-        ("who_am_i", Visitor("web", ("submit", "read", "schedule")), PermissionDenied),
-        ("cluster_status", {"nodes": [{"log_format": 14}, {}]}, Unsupported),
-    ],
-)
-def test_unsafe_erasure_is_rejected_before_any_change(broker, monkeypatch, method, answer, error):
-    def respond(_self):
-        yield from ()
-        return answer
+def connect(broker, role="operator", queues=("shop*",)):
+    return broker.new_client(api_key=broker.client.create_key("ops", role, queues=queues).key)
 
-    broker.client.submit("work", b"{}", owner="acme")
-    monkeypatch.setattr(Operations, method, respond)
-    with pytest.raises(error):
-        broker.client.erase("acme")
-    assert [task.state for task in broker.client.list_all()] == ["pending"]
+
+def audited(broker):
+    entries = [entry for entry in broker.client.audit() if entry.what.startswith("owner.")]
+    assert all((entry.by, entry.facts) == ("ops", {"owner": "acme"}) for entry in entries)
+    return [(entry.what, entry.outcome) for entry in reversed(entries)]
+
+
+@pytest.mark.parametrize("queues", [(), ("shop*",)])
+def test_restricted_key_erases_and_is_audited(broker, queues):
+    for queue in ("shop.a", "shop.b"):
+        broker.client.submit("work", queue=queue, owner="acme")
+    broker.client.set_cron("nightly", "@daily", "work", queue="shop.a", owner="acme")
+    broker.client.submit("work", queue="bank", owner="bolt")
+    assert connect(broker, queues=queues).erase("acme") == Erasure("acme", cancelled=2, purged=2, schedules=1)
+    assert audited(broker) == [("owner.erase", ""), ("owner.erased", "")]
+
+
+@pytest.mark.parametrize("obstacle", ["role", "hidden task", "hidden schedule", "old worker", "old format"])
+@pytest.mark.no_keys(reason="the fixture creates its keys in the newest format")
+def test_unsafe_erasure_is_rejected_before_any_change(monkeypatch, obstacle):
+    if obstacle == "old format":
+        monkeypatch.setattr(format_version, "FORMATS", range(1, 15))
+        monkeypatch.setattr(admin, "FORMAT", 14)
+    with memory_broker() as broker:
+        client = broker.client
+        id = client.submit("work", queue="shop", owner="acme").id
+        if obstacle == "hidden task":
+            client.submit("work", queue="bank", owner="acme")
+        elif obstacle == "hidden schedule":
+            client.set_cron("nightly", "@daily", "work", queue="bank", owner="acme")
+        elif obstacle == "old worker":
+            client.register_worker(["other", Feature.STEPS.value], queues=["shop"])
+        with pytest.raises(Unsupported if obstacle.startswith("old") else PermissionDenied) as caught:
+            connect(broker, "scheduler" if obstacle == "role" else "operator").erase("acme")
+        assert (client.get(id).state, "bank" in str(caught.value)) == ("pending", False)
+        assert audited(broker) == [("owner.erase", PermissionDenied.code)] * obstacle.startswith("hidden")
+
+
+def test_hidden_cleanup_keeps_the_erasure_from_succeeding(app, broker):
+    order = app.task(name="order", queue="shop", owner="acme", delay=DAY)(lambda: None)
+
+    @app.on_finished(order, queue="hooks", name="hook")
+    def notify(task: Finished[None]) -> None:
+        raise Fatal("down")
+
+    broker.run(app)
+    broker.advance(1)
+    order.submit()
+    with pytest.raises(InvalidState, match="outside this API key's queues") as caught:
+        connect(broker).erase("acme")
+    assert [row["cause"] for row in caught.value.detail["remaining"]] == ["hidden", "needed"]
+    assert audited(broker) == [("owner.erase", "")]
 
 
 def test_command_asks_first_and_names_what_it_cannot_reach():

@@ -71,7 +71,6 @@ def test_last_in_a_batch_wins_over_an_earlier_task_with_dependencies(d):
 REJECTED = {
     "another item of an atomic batch": c.Submit([task(2), b"junk"], True),
     "another type": c.Submit([task(2, type="other")]),
-    "another queue": c.Submit([task(2, queue="other")]),
     "a restricted API key": c.SubmitScoped([task(2, queue="other")], False, ["other"]),
     "an unknown dependency": c.Submit([task(2, depends_on=((id_of(9), ON_DONE),))]),
     "a dependency on the holder": c.Submit([task(2, depends_on=((id_of(1), ON_SUCCESS),))]),
@@ -87,6 +86,24 @@ def test_rejected_submission_cancels_nothing(d, command):
     d.submit(1, unique=PLAIN)
     d.execute(command)
     assert (d.state(1), d.txn.get(Table.TASKS, id_of(2))) == ("pending", None)
+
+
+@pytest.mark.parametrize(
+    ("permission", "queues", "state"),
+    [
+        ("submit", [], "cancelled"),
+        ("submit", ["other", "def*"], "cancelled"),
+        ("submit", ["default"], "cancelled"),
+        ("read", ["other"], "cancelled"),
+        ("submit", ["other"], "pending"),
+        ("work", ["oth*"], "pending"),
+    ],
+)
+def test_holder_in_another_queue_is_cancelled_unless_a_submitter_may_not_use_it(d, permission, queues, state):
+    d.execute(c.KeyCreate("a" * 12, "shop", ["sha256", bytes(32)], [permission], queues, None, None, "ana"))
+    d.submit(1, unique=PLAIN)
+    outcome = CREATED if state == "cancelled" else CONFLICT
+    assert (outcomes(d.execute(c.Submit([task(2, queue="other")]))), d.state(1)) == ([outcome], state)
 
 
 def test_full_queue_cancels_nothing(d):
