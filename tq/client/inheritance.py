@@ -77,14 +77,15 @@ def _inherit(spec: TaskSpec, caller_owner: str | None, *, is_cleanup: bool, is_s
     tags, owner, marks = list(spec.tags), spec.owner, [CLEANUP_TAG] * is_cleanup
     has_owner_tag = any(isinstance(tag, str) and tag.startswith(OWNER_PREFIX) for tag in tags)
     if owner is ... and not has_owner_tag and caller_owner is not None:
-        if OWNER_PREFIX + caller_owner == SEVERAL_OWNERS_TAG:
+        if OWNER_PREFIX + caller_owner != SEVERAL_OWNERS_TAG:
+            owner = caller_owner
+            marks += [SHARED_TAG] * is_shared
+        elif not spec.promise:  # A promise that a batch completes has the owner of the task that requests it.
             raise InvalidRequest(
                 f"cannot submit {spec.type} without an owner, because the items of the running batch have different "
                 "owners, and an erasure would miss the new task. Set `owner` in this call or in the task's "
                 "declaration, or `owner=None` if the task belongs to nobody"
             )
-        owner = caller_owner
-        marks += [SHARED_TAG] * is_shared
     if tags or isinstance(owner, str):
         tags += [mark for mark in marks if mark not in tags]
     return attrs.evolve(spec, tags=tags, owner=owner)

@@ -321,7 +321,9 @@ def _end_unwinding(log: StepLog, ending: _Ending, *, is_from_cleanup: bool) -> N
         if isinstance(ending.error, BaseExceptionGroup):
             ending.error = ending.error.subgroup(Exception)
         return
-    error = log.unwinding.find_swallowed_error() or log.unwinding.find_aborted_error(ending.cancellation or ending.error)
+    error = log.unwinding.find_swallowed_error() or log.unwinding.find_aborted_error(
+        ending.cancellation or ending.error
+    )
     if error is not None:
         ending.error = error
         return

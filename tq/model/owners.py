@@ -8,7 +8,7 @@ from collections.abc import Container, Iterable, Sequence
 from typing import Final
 
 from tq import limits
-from tq.model.enums import HOOK_HEADER, STEP_HEADER
+from tq.model.enums import HOOK_HEADER, STEP_HEADER, Feature
 from tq.model.names import check_name
 from tq.model.task_options import Spec
 
@@ -39,6 +39,11 @@ def owner_of(tags: Iterable[str]) -> str | None:
 def is_cleanup(tags: Container[str], headers: Container[str]) -> bool:
     """Return whether a task with these tags and header names is a compensation, a hook or another cleanup."""
     return STEP_HEADER in headers or HOOK_HEADER in headers or CLEANUP_TAG in tags
+
+
+def drops_owners(features: Container[str]) -> bool:
+    """Return whether a worker with these features is a Python worker of 0.15.0 or earlier."""
+    return Feature.UNWINDS not in features and Feature.STEPS in features
 
 
 def is_inherited(tag: str) -> bool:

@@ -350,10 +350,11 @@ def test_marks_do_not_count_toward_the_limit_on_tags(app, broker, count, owner):
 @pytest.mark.parametrize("options", [{}, {"owner": None}, {"owner": "own"}])
 def test_a_batch_with_several_owners_creates_no_task_without_one(broker, second, options):
     app, errors = App(), []
-    child = declare(app, "child")
+    child, delivery = declare(app, "child"), app.promise("delivery", bool)
 
     @app.batch_task(name="send", size=2)
     def send(items: list[int]) -> None:
+        delivery.complete("sent", True)
         try:
             child.options(**options).submit()
         except InvalidRequest as error:

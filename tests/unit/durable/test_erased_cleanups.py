@@ -123,7 +123,9 @@ def test_block_that_waits_for_a_person_is_listed_until_it_finishes(broker, kind)
     if kind == "signal":
         shop.go.send(handle, None)
     else:
-        broker.client.complete(broker.client.list(type="approval").tasks[0].id, b"true", content_type="application/json")
+        broker.client.complete(
+            broker.client.list(type="approval").tasks[0].id, b"true", content_type="application/json"
+        )
     broker.client.erase("acme")
     assert shop.log == ["refund"]
 

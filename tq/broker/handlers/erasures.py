@@ -18,8 +18,7 @@ from tq.broker.core.requester import Requester
 from tq.broker.replica.leader_check import LeaderCheck
 from tq.broker.replica.replica import Replica
 from tq.errors import PermissionDenied, Unsupported
-from tq.model.enums import Feature
-from tq.model.owners import owner_tag
+from tq.model.owners import drops_owners, owner_tag
 from tq.model.task_spec import parse
 from tq.protocol import messages as m
 from tq.statemachine.log_formats import OWNERS_FORMAT
@@ -55,8 +54,7 @@ class ErasureHandlers:
                 "would cancel cleanups and miss hooks. Finish the upgrade, which `tq cluster-status` shows"
             )
         for session in self._replica.machine.list_sessions():
-            is_old = Feature.STEPS in session.features and Feature.UNWINDS not in session.features
-            if is_old and not scope.find_hidden(session.queues):
+            if drops_owners(session.features) and not scope.find_hidden(session.queues):
                 raise Unsupported(
                     f"cannot erase {owner!r} while worker {session.name} runs tq 0.15.0 or earlier, because it passes "
                     "no owner on and skips `finally` blocks. Upgrade or stop that worker. The tasks that it has "

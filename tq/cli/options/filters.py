@@ -75,9 +75,7 @@ Queue = Annotated[
     ),
 ]
 Tag = Annotated[str | None, typer.Option("--tag", metavar="TAG", help="Match tasks that have this tag.")]
-Owner = Annotated[
-    str | None, typer.Option("--owner", metavar="NAME", help="Match tasks of this owner.")
-]
+Owner = Annotated[str | None, typer.Option("--owner", metavar="NAME", help="Match tasks of this owner.")]
 IdPrefix = Annotated[
     str | None, typer.Option("--id", metavar="PREFIX", help="Match tasks whose ID starts with this prefix.")
 ]

@@ -152,9 +152,9 @@ class _Search:
         if task.is_cleaning_up:
             yield self._follow(task.id)
         cleanup = cleanup_record.read(self._txn, task.id) if header.is_durable else None
-        if cleanup is not None and cleanup.unwinding is not None and cleanup.unwinding.progress == Progress.FAILED:
-            yield _Finding("failed", task.id, clause("cleanup.not_unwound"), is_unwinding=True)
-        elif not header.has_successor and self._has_aborted_cleanup(task, cleanup):
+        unwinding = None if cleanup is None else cleanup.unwinding
+        has_failed = unwinding is not None and unwinding.progress == Progress.FAILED
+        if has_failed or (not header.has_successor and self._has_aborted_cleanup(task, unwinding)):
             yield _Finding("failed", task.id, clause("cleanup.not_unwound"), is_unwinding=True)
         if header.undo_ms:
             yield _Finding("stuck" if header.is_undone else "scheduled", task.id, clause("cleanup.not_compensated"))
@@ -172,10 +172,9 @@ class _Search:
                 return  # The remaining compensations come after this one.
             yield _Finding("failed", id, clause("cleanup.ended", state=state.name.lower()))
 
-    def _has_aborted_cleanup(self, task: Task, cleanup: cleanup_record.Cleanup | None) -> bool:
+    def _has_aborted_cleanup(self, task: Task, unwinding: Unwinding | None) -> bool:
         """Return whether the task's last run has left a cleanup block unfinished, and no unwinding can finish it."""
-        ending_number = 0 if cleanup is None or cleanup.unwinding is None else cleanup.unwinding.ending_number
-        count = ending_number or step_log.count_records(self._txn, task)
+        count = (unwinding and unwinding.ending_number) or step_log.count_records(self._txn, task)
         rows = [self._txn.get(Table.HISTORY, keys.step_log_row(task.id, number)) or b"" for number in range(count)[-2:]]
         records = [row[step_log.TIME_BYTES :] for row in rows]
         return records[-1:] == [ABORTED_CLEANUP_ROW] or records == [ABORTED_CLEANUP_ROW, SETTLED_ROW]
