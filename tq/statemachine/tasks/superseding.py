@@ -22,7 +22,7 @@ from tq import limits
 from tq.auth.permissions import QueueScope
 from tq.errors import Conflict, to_wire
 from tq.model.enums import SubmitOutcome
-from tq.model.task_spec import ON_DONE, UNIQUE_CANCEL, Spec, as_stored, encode_with, options_of, parse_valid
+from tq.model.task_spec import ON_DONE, UNIQUE_CANCEL, Spec, as_stored, encode_with, options_of, parse_each, parse_valid
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.tasks import duplicates, stopping_holders, withdrawals
@@ -31,6 +31,7 @@ from tq.statemachine.tasks.cancel import cancel_task
 from tq.statemachine.tasks.duplicates import Accepted, SubmitItem
 from tq.statemachine.tasks.transitions import load, must_load
 from tq.store import keys
+from tq.store.tables import Table
 
 
 def take_policies(batch: Accepted, raws: list[bytes], parsed: list[Spec | SubmitItem]) -> list[bytes]:
@@ -111,8 +112,9 @@ def cancel_siblings(ctx: ApplyContext, raws: Sequence[bytes], parent_id: bytes) 
 
     Call this before the parent refers to the new children, so that a repeat cancels nothing.
     """
-    parent = load(ctx, parent_id)
-    if parent is None or not stopping_holders.is_compensation(ctx.txn, parent):
+    headers = ctx.txn.get_many(Table.TASKS, [spec.id for spec in parse_each(raws) if isinstance(spec, Spec)])
+    has_key = any(t.flags_of(header) & t.UNIQUE_RUNNING for header in headers.values())
+    if not has_key or (parent := load(ctx, parent_id)) is None or not stopping_holders.is_compensation(ctx.txn, parent):
         return
     for position, submitted in parse_valid(raws, ctx.spec_format).items():
         spec = ctx.manifests.preview_parsed(submitted, raws[position])
