@@ -13,6 +13,7 @@ from tq import limits
 from tq.model import cbor
 from tq.model.enums import FINAL_STATES, Reason, State
 from tq.model.explain_facts import Clause, CleanupStatus, clause, format_error
+from tq.model.step_record import ABORTED_CLEANUP_ROW, SETTLED_ROW
 from tq.model.task_spec import parse
 from tq.statemachine import stored_text
 from tq.statemachine.attempts import history
@@ -151,7 +152,9 @@ class _Search:
         if task.is_cleaning_up:
             yield self._follow(task.id)
         cleanup = cleanup_record.read(self._txn, task.id) if header.is_durable else None
-        if cleanup is not None and cleanup.unwinding is not None and cleanup.unwinding.progress == Progress.FAILED:
+        unwinding = None if cleanup is None else cleanup.unwinding
+        has_failed = unwinding is not None and unwinding.progress == Progress.FAILED
+        if has_failed or (not header.has_successor and self._has_aborted_cleanup(task, unwinding)):
             yield _Finding("failed", task.id, clause("cleanup.not_unwound"), is_unwinding=True)
         if header.undo_ms:
             yield _Finding("stuck" if header.is_undone else "scheduled", task.id, clause("cleanup.not_compensated"))
@@ -168,6 +171,13 @@ class _Search:
                 yield self._follow(id)
                 return  # The remaining compensations come after this one.
             yield _Finding("failed", id, clause("cleanup.ended", state=state.name.lower()))
+
+    def _has_aborted_cleanup(self, task: Task, unwinding: Unwinding | None) -> bool:
+        """Return whether the task's last run has left a cleanup block unfinished, and no unwinding can finish it."""
+        count = (unwinding and unwinding.ending_number) or step_log.count_records(self._txn, task)
+        rows = [self._txn.get(Table.HISTORY, keys.step_log_row(task.id, number)) or b"" for number in range(count)[-2:]]
+        records = [row[step_log.TIME_BYTES :] for row in rows]
+        return records[-1:] == [ABORTED_CLEANUP_ROW] or records == [ABORTED_CLEANUP_ROW, SETTLED_ROW]
 
     def _follow(self, id: bytes) -> _Finding:
         """Follow the waits of an unfinished item to the task that must make progress next."""

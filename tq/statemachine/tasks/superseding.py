@@ -4,22 +4,25 @@ The cancellation is an ordinary one, so the holder's hook and cleanup run, and t
 any successor does (``stopping_holders.py``). Only a task that is being created cancels anything. A rejected submission
 therefore has no effect, and neither has a repeat, which is recognized before its key is looked at (``duplicates.py``).
 
-A compensation is never cancelled, because the newer task does not undo its step. The new task waits for it instead.
+A compensation is never cancelled, because the newer task does not undo its step. Neither are its descendants, unless
+their own parent replaces them. The new task waits instead.
+
 Any other holder's work passes to the new task, which is therefore spared like that holder (``sparing.py``).
 
 The policy belongs to the submission, and the stored task has a plain unique key. Workers of any release can therefore
 run the task, and a retry or rerun of it cannot cancel a newer one.
 
-A holder must be in the new task's queue, because the permission to submit to a queue includes cancelling its tasks. The
-rule thus covers restricted API keys on every route, including the schedules and compensations that the broker submits.
+Every API key that may submit to the new task's queue must have access to the holder's queue too, which lets it cancel
+the holder anyway. That covers every route, including the schedules and compensations that the broker submits.
 """
 
 from collections.abc import Sequence
 
 from tq import limits
+from tq.auth.permissions import QueueScope
 from tq.errors import Conflict, to_wire
 from tq.model.enums import SubmitOutcome
-from tq.model.task_spec import ON_DONE, UNIQUE_CANCEL, Spec, as_stored, encode_with, options_of, parse_valid
+from tq.model.task_spec import ON_DONE, UNIQUE_CANCEL, Spec, as_stored, encode_with, options_of, parse_each, parse_valid
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.tasks import duplicates, stopping_holders, withdrawals
@@ -28,6 +31,7 @@ from tq.statemachine.tasks.cancel import cancel_task
 from tq.statemachine.tasks.duplicates import Accepted, SubmitItem
 from tq.statemachine.tasks.transitions import load, must_load
 from tq.store import keys
+from tq.store.tables import Table
 
 
 def take_policies(batch: Accepted, raws: list[bytes], parsed: list[Spec | SubmitItem]) -> list[bytes]:
@@ -98,10 +102,32 @@ def cancel_holders(ctx: ApplyContext, spec: Spec) -> list[bytes]:
     for id in stopping_holders.list_holders(ctx.txn, keys.hash_key(spec.unique[0])):
         holder = must_load(ctx, id)
         if not stopping_holders.is_compensation(ctx.txn, holder):
-            withdrawals.record(ctx, holder, successor=spec.id)
-            cancel_task(ctx, holder, limits.CANCEL_GRACE_MS_DEFAULT)
+            _cancel(ctx, holder, spec.id)
             cancelled.append(id)
     return cancelled
+
+
+def cancel_siblings(ctx: ApplyContext, raws: Sequence[bytes], parent_id: bytes) -> None:
+    """Cancel the children that a compensation or its descendant has just replaced, which ``cancel_holders`` spares.
+
+    Call this before the parent refers to the new children, so that a repeat cancels nothing.
+    """
+    headers = ctx.txn.get_many(Table.TASKS, [spec.id for spec in parse_each(raws) if isinstance(spec, Spec)])
+    has_key = any(t.flags_of(header) & t.UNIQUE_RUNNING for header in headers.values())
+    if not has_key or (parent := load(ctx, parent_id)) is None or not stopping_holders.is_compensation(ctx.txn, parent):
+        return
+    for position, submitted in parse_valid(raws, ctx.spec_format).items():
+        spec = ctx.manifests.preview_parsed(submitted, raws[position])
+        if spec.unique is not None and spec.unique[1] == UNIQUE_CANCEL:
+            holders = stopping_holders.list_holders(ctx.txn, keys.hash_key(spec.unique[0]))
+            siblings = [id for id in holders if stopping_holders.is_referenced(ctx.txn, parent_id, id)]
+            for id in siblings if spec.id in holders and spec.id not in siblings else ():
+                _cancel(ctx, must_load(ctx, id), spec.id)
+
+
+def _cancel(ctx: ApplyContext, holder: t.Task, successor: bytes) -> None:
+    withdrawals.record(ctx, holder, successor=successor)
+    cancel_task(ctx, holder, limits.CANCEL_GRACE_MS_DEFAULT)
 
 
 def _find_obstacle(
@@ -110,10 +136,16 @@ def _find_obstacle(
     """Return why a task may not cancel a holder of its own type. ``accepted`` is a holder from the same batch."""
     if accepted is not None and accepted.unique_ms is not None:
         return stored_text.HOLDER_IS_TIMED
-    if spec.queue != (ctx.queues.name_of(must_load(ctx, holder).queue) if accepted is None else accepted.queue):
+    holder_queue = ctx.queues.name_of(must_load(ctx, holder).queue) if accepted is None else accepted.queue
+    if holder_queue != spec.queue and not _is_visible_to_submitters(ctx, spec.queue, holder_queue):
         return stored_text.HOLDER_IN_OTHER_QUEUE
     is_needed = any(parent == holder and condition != ON_DONE for parent, condition in spec.depends_on)
     return stored_text.HOLDER_IS_NEEDED if is_needed or (accepted is not None and is_workflow) else None
+
+
+def _is_visible_to_submitters(ctx: ApplyContext, queue: str, holder_queue: str) -> bool:
+    scopes = [QueueScope(key.queues) for key in ctx.keyring.active.values() if set(key.permissions) != {"read"}]
+    return all(holder_queue in scope for scope in scopes if queue in scope)
 
 
 def _conflict(holder: bytes, obstacle: stored_text.Template) -> Conflict:
