@@ -31,7 +31,6 @@ ITEM_ID: Final = 0
 
 # A reported outcome: [id, fence, outcome, body].
 ITEM_OUTCOME: Final = 2
-ITEM_BODY: Final = 3
 
 # A record to append to a step log: [id, fence, number, record, undo | None, has_progressed].
 STEP_ITEM_UNDO: Final = 4
