@@ -15,11 +15,7 @@ from tests.support import default_ports, fork_server, suites
 from tests.support.completeness import CompletenessCheck
 from tests.support.environment import clear_tq_variables
 from tests.support.release_only import is_release_only
-from tests.support.unchecked_histories import (  # noqa: F401 - fixtures
-    histories_of_0_15,
-    lenient_histories,
-    unchecked_histories,
-)
+from tests.support.unchecked_histories import histories_of_0_15, lenient_histories, unchecked_histories  # noqa: F401 - fixtures
 from tq.client import notices
 from tq.devserver import ports, processes
 from tq.devserver.environment import ACCESS_VARIABLES, without_deployment

@@ -41,8 +41,7 @@ def test_options_can_be_read_as_markdown(name: str, option: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "hidden"),
-    [("tq.App", "reset_after_fork"), ("tq.Client", "clock:"), ("tq.Client", "Client.plan_nodes")],
+    ("name", "hidden"), [("tq.App", "reset_after_fork"), ("tq.Client", "clock:"), ("tq.Client", "Client.plan_nodes")]
 )
 def test_internal_names_are_hidden(name: str, hidden: str) -> None:
     assert hidden not in update(f"## `{name}`\n")

@@ -56,15 +56,7 @@ def test_error_survives_a_round_trip(cls: type[TqError]) -> None:
     assert (
         to_wire(again)
         == fields
-        == [
-            cls.code,
-            "what happened",
-            cls.retryable,
-            250,
-            "127.0.0.1:7379",
-            cls.fault,
-            {"field": "id", "value": 7},
-        ]
+        == [cls.code, "what happened", cls.retryable, 250, "127.0.0.1:7379", cls.fault, {"field": "id", "value": 7}]
     )
 
 

@@ -28,11 +28,7 @@ from tq.durable.operations.operation import DurableOperation
 from tq.durable.operations.refused_waits import find_slot_holder, refuse_wait
 from tq.durable.operations.waits import awaiting_tasks, retry_during_outages, to_timeout_ms
 from tq.durable.run import StepLog
-from tq.errors import (
-    InvalidRequest,
-    NotFound,
-    WaitTimeout,
-)
+from tq.errors import InvalidRequest, NotFound, WaitTimeout
 from tq.model import step_record
 from tq.util.event_loop import current_loop_library
 from tq.util.units import Seconds, as_optional_seconds

@@ -16,16 +16,7 @@ from tq import limits
 from tq.attempt.handoff import Handoff
 from tq.attempt.logger import warn
 from tq.attempt.outcomes import ITEMIZED, delay_ms_of, error_message, error_type_name
-from tq.attempt.requests import (
-    Acquire,
-    LimitRequest,
-    LimitResponse,
-    Pause,
-    Settle,
-    Settled,
-    Uses,
-    limit_set,
-)
+from tq.attempt.requests import Acquire, LimitRequest, LimitResponse, Pause, Settle, Settled, Uses, limit_set
 from tq.attempt.state import LAZY_INIT_LOCK, AttemptState
 from tq.errors import StaleFence, TqError
 from tq.model.enums import SNOOZE

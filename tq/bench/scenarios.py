@@ -101,14 +101,7 @@ def measure_single_client(scale: Scale) -> Iterator[Measurement]:
         syncs = cluster.describe_syncs()
         (read,) = cluster.run_load("reads", scale.seconds / 2)
     yield Measurement(
-        "S1",
-        "Single submissions, 1 client",
-        load.tasks / load.seconds,
-        "/s",
-        None,
-        "higher",
-        syncs,
-        is_headline=True,
+        "S1", "Single submissions, 1 client", load.tasks / load.seconds, "/s", None, "higher", syncs, is_headline=True
     )
     yield Measurement("S1", "p50", load.p50_ms, "ms", None, "lower")
     yield Measurement("S1", "p99", load.p99_ms, "ms", scale.pick_target(single_node=10, cluster=50), "lower")
@@ -173,13 +166,7 @@ def measure_drain(scale: Scale) -> Iterator[Measurement]:
         seconds = cluster.wait_completed(scale.drain_tasks, DRAIN_SECONDS_MAX) - started
     note = f"{scale.drain_tasks / seconds:,.0f}/s"
     yield Measurement(
-        "S3",
-        f"Time for two workers to process {scale.drain_tasks:,} tasks",
-        seconds,
-        "s",
-        None,
-        "lower",
-        note,
+        "S3", f"Time for two workers to process {scale.drain_tasks:,} tasks", seconds, "s", None, "lower", note
     )
 
 
@@ -214,13 +201,7 @@ def measure_latency(scale: Scale) -> Iterator[Measurement]:
     yield Measurement("S4", "p99", to_result.p99_ms, "ms", 500, "lower")
     note = f"p50 {to_start.p50_ms:.2f} ms; includes the submission's disk sync"
     yield Measurement(
-        "S8",
-        "Latency from submission to start, idle worker, p99",
-        to_start.p99_ms,
-        "ms",
-        100,
-        "lower",
-        note,
+        "S8", "Latency from submission to start, idle worker, p99", to_start.p99_ms, "ms", 100, "lower", note
     )
 
 
@@ -299,14 +280,7 @@ def _measure_async_handler(scale: Scale) -> Iterator[Measurement]:
         is_headline=True,
     )
     yield Measurement("S5", "Submission latency, p99", run.submit.p99_ms, "ms", None, "lower")
-    yield Measurement(
-        "S5",
-        "Broker CPU time per task",
-        run.broker_us,
-        "µs",
-        None,
-        "lower",
-    )
+    yield Measurement("S5", "Broker CPU time per task", run.broker_us, "µs", None, "lower")
     note = f"in S5; submitting costs {run.submit_us:.0f} µs per task"
     yield Measurement("worker", "Worker CPU time per task, async handler", run.worker_us, "µs", None, "lower", note)
     yield Measurement(
@@ -447,13 +421,7 @@ def measure_backlog(scale: Scale) -> Iterator[Measurement]:
     )
     note = f"{single.tasks / single.seconds:,.0f}/s, alongside {bulk_rate:,.0f}/s in batches"
     yield Measurement(
-        "S9",
-        "Single submissions alongside two batch clients, p99",
-        single.p99_ms,
-        "ms",
-        None,
-        "lower",
-        note,
+        "S9", "Single submissions alongside two batch clients, p99", single.p99_ms, "ms", None, "lower", note
     )
 
 

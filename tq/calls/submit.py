@@ -34,15 +34,7 @@ from tq.client.parent_task import Placement, Upload, WorkflowSpecs
 from tq.client.specs import TaskSpec, encode
 from tq.client.sync_client import Client
 from tq.client.unknown_outcome import is_outcome_unknown
-from tq.errors import (
-    Backpressure,
-    BatchRefused,
-    BrokerUnavailable,
-    Conflict,
-    InvalidRequest,
-    TqError,
-    Unsupported,
-)
+from tq.errors import Backpressure, BatchRefused, BrokerUnavailable, Conflict, InvalidRequest, TqError, Unsupported
 from tq.util.running_task import CURRENT_CONTEXT
 from tq.verdicts import Stopped
 

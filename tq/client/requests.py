@@ -12,22 +12,13 @@ from typing import Any, Final, NoReturn
 import attrs
 
 from tq.client.validation import check_encodable
-from tq.errors import (
-    BrokerUnavailable,
-    InvalidRequest,
-    PayloadTooLarge,
-    ProtocolError,
-    TqError,
-    Unsupported,
-)
+from tq.errors import BrokerUnavailable, InvalidRequest, PayloadTooLarge, ProtocolError, TqError, Unsupported
 from tq.protocol import messages as m
 from tq.protocol.codec import REPLY_BIT, decode, encode
 from tq.protocol.connection import ClientConnection, State
 from tq.protocol.event_filter import EventFilter
 from tq.protocol.frames import HEADER_BYTES, encode_header
-from tq.protocol.peer import (
-    to_request_id,
-)
+from tq.protocol.peer import to_request_id
 
 PREVALIDATED: Final = frozenset(
     {

@@ -45,12 +45,7 @@ from tq.util.interrupt_safe import new_lock, release_if_owned
 from tq.util.redact import mask_secrets
 from tq.util.shell_quote import COLOUR, escape_json_controls
 
-LEVELS: Final = {
-    "debug": logging.DEBUG,
-    "info": logging.INFO,
-    "warning": logging.WARNING,
-    "error": logging.ERROR,
-}
+LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 FORMATS: Final = ("text", "json")
 TRACE: Final = "Traceback (most recent call last)"
 PRINTED_CHARS_MAX: Final = 65_536  # A longer printed line is split.

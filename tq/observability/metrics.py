@@ -136,9 +136,7 @@ def _build_histogram(name: str, text: str, histogram: HistogramValues) -> Metric
 
 def _problem_metrics(counts: Mapping[str, int]) -> Gauge:
     gauge = Gauge(
-        "tq_problems",
-        "Problems that tq doctor reports. Only the leader reports problems with workers",
-        labels=["code"],
+        "tq_problems", "Problems that tq doctor reports. Only the leader reports problems with workers", labels=["code"]
     )
     for code, count in counts.items():
         gauge.add_metric([code], count)

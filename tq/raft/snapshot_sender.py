@@ -101,15 +101,7 @@ class SnapshotSender:
             self._is_probing = True
         self.last_sent_s = now_s
         return kind(
-            term,
-            wall_ms,
-            snapshot.index,
-            snapshot.term,
-            snapshot.size,
-            snapshot.digest,
-            self._voters,
-            offset,
-            data,
+            term, wall_ms, snapshot.index, snapshot.term, snapshot.size, snapshot.digest, self._voters, offset, data
         )
 
 

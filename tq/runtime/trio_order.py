@@ -176,7 +176,5 @@ TASK_ORDER: Final = Capability(
     _probe_task_order,
 )
 TIMER_ORDER: Final = Capability(
-    "order trio's timers",
-    "Trio timeouts with equal deadlines expire in an arbitrary order.",
-    _probe_timer_order,
+    "order trio's timers", "Trio timeouts with equal deadlines expire in an arbitrary order.", _probe_timer_order
 )

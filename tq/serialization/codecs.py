@@ -23,14 +23,7 @@ from tq.serialization.dropped_fields import (
 from tq.serialization.enum_names import check_members, read_checksums, write_checksums
 from tq.serialization.error_text import format_location
 from tq.serialization.json_options import FORCED_OPTIONS, KEY_FORM, VALUE_FORM, JsonOptions, force_options
-from tq.serialization.json_values import (
-    CONTAINERS,
-    SCALARS,
-    ConversionError,
-    Problem,
-    find_problem,
-    make_fast_encode,
-)
+from tq.serialization.json_values import CONTAINERS, SCALARS, ConversionError, Problem, find_problem, make_fast_encode
 from tq.serialization.number_digits import DIGITS, parse_with_digits, using_digits
 from tq.serialization.resolve_field_types import UnresolvedTypeError
 from tq.serialization.typed_json import build_converter

@@ -21,10 +21,7 @@ _ADVICE: Final = {
     ("pandas", "Timedelta"): f"Declare it as `timedelta`, {_ROUNDING}",
     ("pandas", "Timestamp"): f"Declare it as `datetime`, {_ROUNDING}",
     ("tq", "TaskHandle"): "Use its `id` instead",
-    (
-        "tq",
-        "Workflow",
-    ): "Return it from a task, alone or in a `group(...)`, or submit it and use its handle's `id`",
+    ("tq", "Workflow"): "Return it from a task, alone or in a `group(...)`, or submit it and use its handle's `id`",
     ("uuid_utils", "UUID"): "Create it with `uuid_utils.compat`, which returns a `uuid.UUID`, and declare that type",
 }
 """The advice by top-level package and class name. It applies both to a value and to a declared type."""

@@ -443,9 +443,7 @@ class MemoryStore:
                 f"{READERS_MAX} snapshots or backups are already being copied. Retry later", retry_after=1
             )
         copy = MemoryCopy(
-            [_Rows(rows.copy_checkpoint()) for rows in self._tables],
-            self._committed_index,
-            self._forget_copy,
+            [_Rows(rows.copy_checkpoint()) for rows in self._tables], self._committed_index, self._forget_copy
         )
         self._open_copies.append(copy)
         return copy

@@ -32,12 +32,7 @@ DATABASES = {
         "CONN_HEALTH_CHECKS": True,  # Otherwise, a database restart fails one task in each worker slot.
     }
 }
-TASKS = {
-    "default": {
-        "BACKEND": "tq.contrib.django.TqBackend",
-        "OPTIONS": {"unreachable_timeout": 3, "timeout": 5},
-    }
-}
+TASKS = {"default": {"BACKEND": "tq.contrib.django.TqBackend", "OPTIONS": {"unreachable_timeout": 3, "timeout": 5}}}
 TQ_OUTBOX = "default"  # Tasks commit together with the orders, even while no broker is running.
 
 if sys.argv[1:2] == ["test"] or os.environ.get("PYTEST_VERSION"):

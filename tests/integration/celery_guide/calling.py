@@ -7,9 +7,7 @@ from celery import Celery
 
 app = Celery("calling", broker=os.environ["GUIDE_URL"], backend=os.environ["GUIDE_URL"])
 app.conf.update(
-    broker_connection_retry_on_startup=True,
-    task_default_queue="calling",
-    accept_content=["json", "pickle", "yaml"],
+    broker_connection_retry_on_startup=True, task_default_queue="calling", accept_content=["json", "pickle", "yaml"]
 )
 
 

@@ -313,12 +313,8 @@ STEPS = st.one_of(
     st.tuples(st.just("scan"), TABLES, BOUNDS, st.none() | BOUNDS, st.integers(0, 5)),
     st.tuples(st.just("first"), TABLES, BOUNDS, BOUNDS),
     st.tuples(st.just("get_many"), TABLES, st.lists(KEYS, max_size=5)),
-    st.tuples(
-        st.just("checkpoint"),
-    ),
-    st.tuples(
-        st.just("rollback"),
-    ),
+    st.tuples(st.just("checkpoint")),
+    st.tuples(st.just("rollback")),
 )
 Model = dict[Table, dict[bytes, bytes]]
 

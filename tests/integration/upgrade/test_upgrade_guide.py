@@ -116,10 +116,7 @@ def stop(worker: Process) -> None:
 
 @pytest.mark.parametrize("author", AUTHORS, ids=lambda release: f"histories of {release.commit}")
 def test_upgrade_under_load_keeps_suspended_and_paused_tasks(
-    sandbox: Sandbox,
-    previous: Old,
-    unpack_release: Callable[[released.Release], Old],
-    author: released.Release,
+    sandbox: Sandbox, previous: Old, unpack_release: Callable[[released.Release], Old], author: released.Release
 ) -> None:
     early = ["early-promise", "early-signal", "early-child"]  # Old workers resume these tasks on upgraded brokers.
     late = [f"late-{wait}" for wait in RESULTS]  # Upgraded workers resume these tasks.

@@ -4,9 +4,7 @@ from typing import Any
 
 import pytest
 
-from tests.simulation.cluster.scripting import (
-    ScriptClient,
-)
+from tests.simulation.cluster.scripting import ScriptClient
 from tq.broker.offline import rebuild
 from tq.errors import ConfigError, NotLeader
 from tq.protocol import messages as m

@@ -2,10 +2,7 @@
 
 from typing import Any
 
-from tests.simulation.cluster.scripting import (
-    ScriptClient,
-    started,
-)
+from tests.simulation.cluster.scripting import ScriptClient, started
 from tests.unit.broker.rig import complete
 from tq.broker.offline import restore as offline_restore
 from tq.raft.commit_queue import Entry

@@ -4,12 +4,7 @@ import pytest
 
 from tests.simulation.cluster.membership_changes import add
 from tests.simulation.cluster.rebuilding import lose_disk, rebuilt
-from tests.simulation.cluster.scripting import (  # noqa: F401 - a fixture
-    ScriptClient,
-    _quiet,
-    assert_replicas_equal,
-    leader_and_followers,
-)
+from tests.simulation.cluster.scripting import ScriptClient, _quiet, assert_replicas_equal, leader_and_followers  # noqa: F401 - a fixture
 from tq.config import PeerEntry
 from tq.protocol import messages as m
 from tq.protocol.peer import NODES

@@ -2,12 +2,7 @@
 
 import pytest
 
-from tests.simulation.cluster.scripting import (
-    ScriptClient,
-    assert_replicas_equal,
-    leader_and_followers,
-    started,
-)
+from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal, leader_and_followers, started
 from tests.unit.broker.rig import complete, task, task_id
 from tq.errors import BrokerUnavailable
 from tq.protocol import messages as m

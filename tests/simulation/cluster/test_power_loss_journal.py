@@ -10,12 +10,7 @@ seeds.
 
 import pytest
 
-from tests.simulation.cluster.journal_power_loss import (
-    LONG,
-    AckRecorder,
-    at_every_step,
-    play,
-)
+from tests.simulation.cluster.journal_power_loss import LONG, AckRecorder, at_every_step, play
 from tq.sim.disk import SimDisk
 
 RUNS = 12 if LONG else 2

@@ -17,12 +17,7 @@ from collections.abc import Iterator
 import pytest
 import structlog
 
-from tests.simulation.cluster.node_power_loss import (
-    LONG,
-    at_every_step,
-    play,
-    recover,
-)
+from tests.simulation.cluster.node_power_loss import LONG, at_every_step, play, recover
 from tests.simulation.cluster.one_node import BrokerProcess, SimHost, verify_history
 from tq.errors import DataDamaged
 from tq.sim.disk import PowerLoss

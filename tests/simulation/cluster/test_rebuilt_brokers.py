@@ -7,12 +7,7 @@ import pytest
 
 from tests.simulation.cluster.membership_changes import READY_MS, add, change, voters
 from tests.simulation.cluster.rebuilding import lose_disk, rebuilt
-from tests.simulation.cluster.scripting import (
-    ScriptClient,
-    assert_replicas_equal,
-    leader_and_followers,
-    started,
-)
+from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equal, leader_and_followers, started
 from tests.unit.broker.rig import task_id
 from tq.errors import InvalidRequest
 from tq.protocol import messages as m

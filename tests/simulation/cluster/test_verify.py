@@ -35,9 +35,7 @@ def test_more_nodes() -> None:
     assert (report["verdict"], report["nodes"]) == ("kept", 5)
 
 
-def test_acknowledgement_before_sync_is_detected_reproducibly(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_acknowledgement_before_sync_is_detected_reproducibly(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SimDisk, "should_skip_sync", lambda self: True)
     first = verified("--seed", str(LYING_SEED), "--runs", "20", code=1)
     assert first["verdict"] == "broken"

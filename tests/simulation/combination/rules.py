@@ -100,9 +100,7 @@ RULES = [
     ),
     Rule("value:recorded plain-task", Differs(("value unchanged",)), "reference/tasks.md#rules-for-stored-values"),
     Rule(
-        "value:recorded unchecked-history",
-        Differs(("value unchanged",)),
-        "reference/tasks.md#rules-for-stored-values",
+        "value:recorded unchecked-history", Differs(("value unchanged",)), "reference/tasks.md#rules-for-stored-values"
     ),
     Rule("now plain-task", Differs(("now",)), "durable/waits.md#the-current-time"),
     Rule("now unchecked-history", Differs(("now",)), "durable/waits.md#the-current-time"),

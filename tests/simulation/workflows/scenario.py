@@ -16,16 +16,7 @@ from tests.simulation.workflows.exceptions import is_named_by_a_retry, may_share
 from tests.simulation.workflows.history import History
 from tests.simulation.workflows.oracle import Oracle, Violation
 from tests.simulation.workflows.program import OTHERS, PARENTS, PARTS, UNSUCCESSFUL, Program
-from tq import (
-    Backpressure,
-    ClientMiddleware,
-    InvalidState,
-    NotInHandler,
-    QueueFull,
-    WaitTimeout,
-    current,
-    limits,
-)
+from tq import Backpressure, ClientMiddleware, InvalidState, NotInHandler, QueueFull, WaitTimeout, current, limits
 from tq.client.models import TaskInfo
 from tq.testing import MemoryBroker, memory_broker
 

@@ -73,10 +73,7 @@ def _create_repository(previous_source: Path, origin: Path) -> None:
         cd "$1"; export GIT_WORK_TREE=.; git add {" ".join(SOURCE)}; {COMMIT}; git tag previous
         cd "$2"; git add {" ".join(SOURCE)}; {COMMIT}
     """
-    run(
-        ["sh", "-ec", script, "sh", str(previous_source), str(ROOT)],
-        {**os.environ, "GIT_DIR": str(origin)},
-    )
+    run(["sh", "-ec", script, "sh", str(previous_source), str(ROOT)], {**os.environ, "GIT_DIR": str(origin)})
 
 
 class Machines:

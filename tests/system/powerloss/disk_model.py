@@ -17,17 +17,7 @@ new last page and changes the size, and either part can survive without the othe
 from collections.abc import Iterable
 from pathlib import Path
 
-from tests.system.powerloss.calls import (
-    Call,
-    Create,
-    MakeDirectory,
-    Mark,
-    Remove,
-    Rename,
-    Sync,
-    Truncate,
-    Write,
-)
+from tests.system.powerloss.calls import Call, Create, MakeDirectory, Mark, Remove, Rename, Sync, Truncate, Write
 from tq.system import Random
 
 SECTOR_BYTES = 512

@@ -13,12 +13,7 @@ INTRODUCTION = """\
 A task's options override its [queue's settings](cli.md#tq-queues-set), which override the broker's
 [configuration](configuration.md). You can change the defaults on this page, but not the limits.
 """
-DURATION_UNITS = {
-    "day": limits.DAY_MS,
-    "hour": limits.HOUR_MS,
-    "minute": limits.MINUTE_MS,
-    "second": limits.SECOND_MS,
-}
+DURATION_UNITS = {"day": limits.DAY_MS, "hour": limits.HOUR_MS, "minute": limits.MINUTE_MS, "second": limits.SECOND_MS}
 
 
 def duration(length_ms: int) -> str:

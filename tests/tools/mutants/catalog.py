@@ -27,9 +27,7 @@ MIXED_RESULTS = Mutant(
 """The mutation with which a release test shows that the torture test can fail."""
 RANDOM_SUITE = 1
 """The index of the randomized suite in a mutation's suites."""
-PACKAGE_TESTS = {
-    "statemachine": ["tests/unit/statemachine/", "tests/simulation/statemachine/test_scripts.py"],
-}
+PACKAGE_TESTS = {"statemachine": ["tests/unit/statemachine/", "tests/simulation/statemachine/test_scripts.py"]}
 """The tests for the mutations in a package, if they are not its directory in ``tests/unit/``."""
 
 

@@ -51,8 +51,7 @@ MUTANTS = (
         ),
     ),
     _state(
-        "a resolution is not stored",
-        ("durable/pause.py", "    if action is not Action.RETRY:\n", "    if False:\n"),
+        "a resolution is not stored", ("durable/pause.py", "    if action is not Action.RETRY:\n", "    if False:\n")
     ),
     _state(
         "a deferred resolution is dropped",

@@ -134,11 +134,7 @@ MUTANTS = (
     ),
     _steps(
         "continue-as-new reuses step IDs",
-        (
-            "durable/context.py",
-            'self.id_bytes + self.headers.get(RUN_HEADER, "").encode()',
-            "self.id_bytes",
-        ),
+        ("durable/context.py", 'self.id_bytes + self.headers.get(RUN_HEADER, "").encode()', "self.id_bytes"),
     ),
     _steps(
         "the winner of first() is not recorded",

@@ -45,11 +45,7 @@ def measure(node_count: int, *, has_worker: bool) -> tuple[float, float, float, 
     with Sandbox("tq-peers-") as sandbox:
         runs, counts_path = Runs(sandbox.folder), sandbox.folder / "counts"
         os.mkfifo(counts_path)
-        environ = {
-            "PEERS_PIPE": str(runs.path),
-            "PEERS_COUNTS": str(counts_path),
-            "PYTHONPATH": str(ROOT),
-        }
+        environ = {"PEERS_PIPE": str(runs.path), "PEERS_COUNTS": str(counts_path), "PYTHONPATH": str(ROOT)}
         nodes = [sandbox.broker(SETTINGS)] if node_count == 1 else sandbox.brokers(node_count, SETTINGS)
         for node in nodes:
             node.argv[: len(TQ_COMMAND)] = PROFILED_COMMAND

@@ -8,18 +8,7 @@ import pytest
 import trio
 from anyio import to_thread
 
-from tq import (
-    App,
-    InvalidRequest,
-    NotFound,
-    Retry,
-    TaskFailed,
-    WaitTimeout,
-    as_completed,
-    group,
-    sleep,
-    step,
-)
+from tq import App, InvalidRequest, NotFound, Retry, TaskFailed, WaitTimeout, as_completed, group, sleep, step
 from tq.testing import MemoryBroker, cluster, memory_broker
 
 app = App(runtime="trio")

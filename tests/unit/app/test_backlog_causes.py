@@ -95,8 +95,7 @@ def test_every_view_names_the_same_cause(broker, state, scope, kind, count):
 
 @pytest.mark.parametrize("count", [SMALL, LARGE])
 @pytest.mark.parametrize(
-    ("scope", "kind", "value", "codes"),
-    [("order", None, None, ["limited"]), ("queue", "paused", None, ["paused"])],
+    ("scope", "kind", "value", "codes"), [("order", None, None, ["limited"]), ("queue", "paused", None, ["paused"])]
 )
 def test_order_keys_and_pauses_are_the_cause(broker, scope, kind, value, codes, count):
     last = build_backlog(broker, scope, kind, value, count)

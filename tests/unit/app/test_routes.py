@@ -372,11 +372,7 @@ def test_a_hook_is_shown_the_headers_of_its_task():
 
 @pytest.mark.parametrize(
     ("name", "middleware", "is_split"),
-    [
-        ("tenant", [UseTenant()], True),
-        ("tenant", [TracingWorker()], False),
-        ("traceparent", [UseTenant()], False),
-    ],
+    [("tenant", [UseTenant()], True), ("tenant", [TracingWorker()], False), ("traceparent", [UseTenant()], False)],
 )
 def test_a_batch_with_mixed_headers_is_split(name, middleware, is_split):
     app = App(worker_middleware=middleware)

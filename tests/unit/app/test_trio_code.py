@@ -126,8 +126,7 @@ async def sell() -> None:
 
 @pytest.mark.parametrize("decorator", ["task", "durable_task"])
 @pytest.mark.parametrize(
-    "body",
-    ["await charge(); await ship()", "await charge(); await shop_library.nap()", "await shop_library.nurse()"],
+    "body", ["await charge(); await ship()", "await charge(); await shop_library.nap()", "await shop_library.nurse()"]
 )
 def test_error_of_trio_in_a_library_pauses_the_task(body, decorator, load):
     program = SAGA.format(decorator=decorator, body=body)

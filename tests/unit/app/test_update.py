@@ -280,11 +280,9 @@ def test_inline_advances_past_the_delay_of_a_workflows_retry():
 @pytest.mark.parametrize("caller", ["function", "step", "plain task"])
 def test_replay_cannot_change_the_next_holder_of_a_key(broker, change, caller):
     plans = App()
-    call = {
-        "function": change,
-        "step": tq.step(name="change")(change),
-        "plain task": lambda: child.submit().result(),
-    }[caller]
+    call = {"function": change, "step": tq.step(name="change")(change), "plain task": lambda: child.submit().result()}[
+        caller
+    ]
     child = plans.task(name="change")(change)
 
     @plans.durable_task(name="plan")
@@ -347,9 +345,7 @@ def test_task_runs_once_with_its_new_payload(broker, options):
 
 
 @pytest.mark.parametrize(
-    "options",
-    [{"unique": "k"}, {"order_key": "k"}, {"concurrency_key": "k"}, {"unique": tq.Debounce("k", 5)}],
-    ids=str,
+    "options", [{"unique": "k"}, {"order_key": "k"}, {"concurrency_key": "k"}, {"unique": tq.Debounce("k", 5)}], ids=str
 )
 def test_task_with_a_key_keeps_its_payload(broker, options):
     handle = note.options(**options).submit("first")

@@ -47,9 +47,7 @@ def tidy(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.fixture
 def settings(tmp_path: Path) -> config.Config:
     node = config.NodeSection(
-        data_dir=str(tmp_path / "data"),
-        listen=f"127.0.0.1:{free_port()}",
-        metrics_listen=f"127.0.0.1:{free_port()}",
+        data_dir=str(tmp_path / "data"), listen=f"127.0.0.1:{free_port()}", metrics_listen=f"127.0.0.1:{free_port()}"
     )
     return config.Config(
         node=node, limits=config.LimitsSection(disk_free_min_bytes=0), http=config.HttpSection(listen="")

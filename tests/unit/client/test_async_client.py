@@ -19,15 +19,7 @@ from tests.unit.client.loop_broker import LoopBroker, LoopClient
 from tq import Client, Session, TaskSpec
 from tq.client import core as c
 from tq.client.async_client import AsyncClient, AsyncSession
-from tq.errors import (
-    Backpressure,
-    BrokerUnavailable,
-    InvalidState,
-    NotLeader,
-    SessionLost,
-    WaitTimeout,
-    to_wire,
-)
+from tq.errors import Backpressure, BrokerUnavailable, InvalidState, NotLeader, SessionLost, WaitTimeout, to_wire
 from tq.protocol import messages as m
 from tq.protocol.peer import LONG_IDLE_MS, PING_AFTER_MS, PING_TIMEOUT_FACTOR
 
@@ -573,9 +565,7 @@ async def test_silent_broker_is_pinged_and_dropped(autojump_clock: trio.testing.
             assert broker.connections == 2
 
 
-async def test_silently_dropped_idle_connection_is_replaced_quickly(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_silently_dropped_idle_connection_is_replaced_quickly(autojump_clock: trio.testing.MockClock) -> None:
     def answer(request: Any) -> Any:
         return reply_created(request) if broker.connections > 1 or len(broker.requests) == 1 else None
 

@@ -96,9 +96,7 @@ FIELD_CASES: list[tuple[dict[str, Any], dict[str, Any]]] = [
 
 
 @pytest.mark.parametrize(
-    ("fields", "expected"),
-    FIELD_CASES,
-    ids=lambda value: ",".join(value) if isinstance(value, dict) else None,
+    ("fields", "expected"), FIELD_CASES, ids=lambda value: ",".join(value) if isinstance(value, dict) else None
 )
 def test_each_field_is_encoded(fields: dict[str, Any], expected: dict[str, Any]) -> None:
     assert read(**fields) == Spec(ID, "echo", expected.get("payload", b""))._replace(**expected)

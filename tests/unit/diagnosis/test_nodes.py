@@ -16,10 +16,7 @@ EMPTY_REASON = "n3 has another data directory [...]. If that is lost, run tq clu
         ({"standing": "votes"}, ""),
         ({}, ""),
         ({"standing": "spare", "copy": None}, "non-voting standby"),
-        (
-            {"standing": "joins", "copy": copy(whole=None)},
-            "joining: the leader is preparing a snapshot",
-        ),
+        ({"standing": "joins", "copy": copy(whole=None)}, "joining: the leader is preparing a snapshot"),
         (
             {"standing": "joins", "copy": copy(GIB, 3 * GIB + GIB // 2, left_s=125)},
             "joining: has 1.0 of 3.5 GiB, about 2\xa0min left",

@@ -9,15 +9,7 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.unit.durable.deployment import (
-    Deployment,
-    both_decorators,
-    concurrently,
-    effects,
-    flaky,
-    slow_at_first,
-    work,
-)
+from tests.unit.durable.deployment import Deployment, both_decorators, concurrently, effects, flaky, slow_at_first, work
 from tq import step
 from tq.durable.replay import branches
 
@@ -64,12 +56,7 @@ def fail_in_threads() -> None:
 
 @pytest.mark.parametrize(
     ("loop", "function"),
-    [
-        ("trio", fail_in_tasks),
-        ("asyncio", fail_in_tasks),
-        ("asyncio", fail_in_nested_tasks),
-        ("trio", fail_in_threads),
-    ],
+    [("trio", fail_in_tasks), ("asyncio", fail_in_tasks), ("asyncio", fail_in_nested_tasks), ("trio", fail_in_threads)],
 )
 def test_errors_of_sibling_branches_are_not_examined(monkeypatch: pytest.MonkeyPatch, loop: Any, function: Any) -> None:
     examined: list[branches.PendingError] = []

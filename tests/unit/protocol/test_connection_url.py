@@ -8,8 +8,7 @@ from tq.protocol.addresses import format_url, mask_brokers, parse, parse_ca, wit
 
 
 @pytest.mark.parametrize(
-    "url",
-    ["tqs://:k@a,b:1?ca=C", "tqs://a,b:1/?ca=C", "tqs://a/?ca=C;tqs://b:1?ca=C", "a?ca=C, tqs://n:p?/@b:1\n"],
+    "url", ["tqs://:k@a,b:1?ca=C", "tqs://a,b:1/?ca=C", "tqs://a/?ca=C;tqs://b:1?ca=C", "a?ca=C, tqs://n:p?/@b:1\n"]
 )
 def test_ca_applies_to_all_addresses(url: str) -> None:
     assert (parse(url), parse_ca(url)) == ([("a", 7379), ("b", 1)], "C")

@@ -190,13 +190,7 @@ def test_node_votes_once_per_term_across_restarts(harness):
 
 
 @pytest.mark.parametrize(
-    ("last_index", "last_term", "granted"),
-    [
-        (9, 1, False),
-        (3, 2, False),
-        (4, 2, True),
-        (2, 3, True),
-    ],
+    ("last_index", "last_term", "granted"), [(9, 1, False), (3, 2, False), (4, 2, True), (2, 3, True)]
 )
 def test_vote_requires_up_to_date_log(harness, last_index, last_term, granted):
     harness.replicate(1, 1, 2, term=2)

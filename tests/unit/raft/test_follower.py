@@ -207,12 +207,7 @@ def test_follower_reports_leader(harness):
 
 @pytest.mark.parametrize(
     "message",
-    [
-        append(3, 1, 0, make_entries(2, 3)),
-        RequestVote(3, 9, 3, False),
-        RequestVote(3, 9, 3, True),
-        TimeoutNow(3),
-    ],
+    [append(3, 1, 0, make_entries(2, 3)), RequestVote(3, 9, 3, False), RequestVote(3, 9, 3, True), TimeoutNow(3)],
     ids=lambda message: type(message).__name__,
 )
 def test_stale_request_gets_current_term(harness, message):
@@ -227,13 +222,7 @@ def test_stale_request_gets_current_term(harness, message):
 
 @pytest.mark.parametrize(
     "message",
-    [
-        Ack(3, 1, 0, 0, 9),
-        Reject(3, 1, 0, 0, 9, 9),
-        Vote(3),
-        Stale(3),
-        Lost(3, 9),
-    ],
+    [Ack(3, 1, 0, 0, 9), Reject(3, 1, 0, 0, 9, 9), Vote(3), Stale(3), Lost(3, 9)],
     ids=lambda message: type(message).__name__,
 )
 def test_stale_reply_is_dropped(harness, message):
@@ -246,15 +235,7 @@ def test_stale_reply_is_dropped(harness, message):
 
 @pytest.mark.parametrize(
     "message",
-    [
-        Ack(9, 1, 0, 0, 9),
-        Reject(9, 1, 0, 0, 9, 9),
-        Vote(9),
-        Stale(9),
-        Lost(9, 9),
-        TimeoutNow(9),
-        append(9, 5, 5),
-    ],
+    [Ack(9, 1, 0, 0, 9), Reject(9, 1, 0, 0, 9, 9), Vote(9), Stale(9), Lost(9, 9), TimeoutNow(9), append(9, 5, 5)],
     ids=lambda message: type(message).__name__,
 )
 def test_higher_term_makes_leader_step_down(harness, message):

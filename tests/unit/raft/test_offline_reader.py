@@ -9,12 +9,7 @@ from tq.sim.disk import SimDisk
 
 @pytest.mark.parametrize(
     ("lost_segment", "above", "indexes", "is_intact"),
-    [
-        (None, 4, range(5, 20), True),
-        (0, 7, range(8, 20), True),
-        (0, 6, [], True),
-        (1, 4, range(5, 8), False),
-    ],
+    [(None, 4, range(5, 20), True), (0, 7, range(8, 20), True), (0, 6, [], True), (1, 4, range(5, 8), False)],
 )
 def test_entries_are_never_read_across_a_gap(lost_segment, above, indexes, is_intact):
     disk = SimDisk()

@@ -69,10 +69,7 @@ async def in_task_group():
 
 @pytest.mark.parametrize(
     ("capability", "runtime", "wait"),
-    [
-        (coroutine_stacks.JOINS, "asyncio", in_task_group),
-        (coroutine_stacks.JOINS, "trio", in_task_group),
-    ],
+    [(coroutine_stacks.JOINS, "asyncio", in_task_group), (coroutine_stacks.JOINS, "trio", in_task_group)],
 )
 def test_task_is_suspended_later_if_its_branches_cannot_be_inspected(monkeypatch, capability, runtime, wait):
     app = App()

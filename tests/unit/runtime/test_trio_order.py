@@ -8,11 +8,7 @@ from trio._core import _run
 
 from tests.unit.runtime.removal import assert_probe_fails
 from tq.runtime import trio_order
-from tq.runtime.trio_order import (
-    TASK_ORDER,
-    TIMER_ORDER,
-    fifo_scheduling,
-)
+from tq.runtime.trio_order import TASK_ORDER, TIMER_ORDER, fifo_scheduling
 
 
 def run_branches(scheduling=fifo_scheduling) -> list[int]:

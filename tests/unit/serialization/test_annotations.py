@@ -72,11 +72,7 @@ ACCEPTED = {
     "bound": ("T = TypeVar('T', bound=date)", "T", "DAY,"),
     "quoted bound": ("T = TypeVar('T', bound='Line')", "list[T]", "[Line(1)],"),
     "constraints": ("T = TypeVar('T', date, int)", "T", "DAY, 1"),
-    "default in a class": (
-        BOX,
-        "Box",
-        "Box(Line(1)), Box(1), Box({'cents': 1})",
-    ),
+    "default in a class": (BOX, "Box", "Box(Line(1)), Box(1), Box({'cents': 1})"),
     "overridden default": (BOX, "Box[date]", "Box(DAY),"),
     "recursive bound": ("@dataclass\nclass Box[T: Box | None]:\n    item: T", "Box", "Box(Box(None)),"),
     "class variable": (RECORD, "Row", "Row(DAY),"),

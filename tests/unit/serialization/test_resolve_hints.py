@@ -24,15 +24,7 @@ class Later:
 
 def test_hints_of_every_parameter_kind() -> None:
     hints, result = resolve_hints(plain)
-    assert hints == {
-        "a": int,
-        "b": Item,
-        "c": Any,
-        "d": str | None,
-        "e": list[int],
-        "f": Later,
-        "g": dict[str, str],
-    }
+    assert hints == {"a": int, "b": Item, "c": Any, "d": str | None, "e": list[int], "f": Later, "g": dict[str, str]}
     assert result == list[Item]
     assert resolve_hints(plain, {"b", "g"})[0].keys() == {"a", "c", "d", "e", "f"}
 

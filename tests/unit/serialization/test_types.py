@@ -424,10 +424,7 @@ def test_unserializable_type_is_rejected_at_declaration(hint: Any, instead: str)
 
 
 def test_type_checking_only_name_is_rejected() -> None:
-    with pytest.raises(
-        ConfigError,
-        match=r"argument 'b': the type Hidden cannot be found .*TYPE_CHECKING",
-    ):
+    with pytest.raises(ConfigError, match=r"argument 'b': the type Hidden cannot be found .*TYPE_CHECKING"):
         App().task(shapes.hidden)
 
 

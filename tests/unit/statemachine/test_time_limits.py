@@ -10,11 +10,7 @@ from tq.statemachine import commands as c
 from tq.statemachine.settings import Settings
 
 HOUR_MS = 3_600_000
-NEW_KINDS = [
-    {"unique": ("k", UNIQUE_RUNNING)},
-    {"deadline_ms": 10_000},
-    {"timeout_ms": 1_000},
-]
+NEW_KINDS = [{"unique": ("k", UNIQUE_RUNNING)}, {"deadline_ms": 10_000}, {"timeout_ms": 1_000}]
 
 
 def backlog(fields, *, features=tuple(Feature), **options):
@@ -46,12 +42,7 @@ def test_task_is_prefetched_only_if_worker_and_cluster_allow_it(fields):
 
 @pytest.mark.parametrize(
     "fields",
-    [
-        {"unique": ("k", UNIQUE_PENDING)},
-        {"deadline_ms": 9_999},
-        {"expires_in_ms": HOUR_MS},
-        {"timeout_ms": 999},
-    ],
+    [{"unique": ("k", UNIQUE_PENDING)}, {"deadline_ms": 9_999}, {"expires_in_ms": HOUR_MS}, {"timeout_ms": 999}],
 )
 def test_task_that_must_start_immediately_needs_a_free_slot(fields):
     d = backlog(fields)

@@ -116,10 +116,7 @@ def test_non_lmdb_file_is_rejected(filled: Path, open_store: Callable[[], LmdbSt
     filled.unlink()
     if content is not None:
         filled.write_bytes(content)
-    with pytest.raises(
-        DataDamaged,
-        match=r"data\.mdb is corrupt.*`tq cluster rebuild`.*restore a backup",
-    ):
+    with pytest.raises(DataDamaged, match=r"data\.mdb is corrupt.*`tq cluster rebuild`.*restore a backup"):
         open_store()
 
 

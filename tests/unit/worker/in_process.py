@@ -60,8 +60,7 @@ class Worker:
             ConnectionOptions(broker.address),
             recycling=recycling,
             exit_timer=lambda wait_s: ExitTimer(
-                60 if hangs is None else 0.01,
-                hangs or (lambda code: self._failures.append(AssertionError("no end"))),
+                60 if hangs is None else 0.01, hangs or (lambda code: self._failures.append(AssertionError("no end")))
             ),
         )
 

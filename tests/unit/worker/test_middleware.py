@@ -211,11 +211,7 @@ class Async(Middleware):
     ("layer", "executors", "match"),
     [
         (Plain(), ("thread", "asyncio"), r"Plain .*`async def` task 'asyncio'.*`around_async\(\)`"),
-        (
-            Async(),
-            ("async", "process"),
-            r"Async .*`def` task 'process'.*`around\(\)`",
-        ),
+        (Async(), ("async", "process"), r"Async .*`def` task 'process'.*`around\(\)`"),
         ("text", ("thread",), "tq.Middleware.*got 'text'"),
         (Plain, ("thread",), "tq.Middleware.*got <class"),
     ],

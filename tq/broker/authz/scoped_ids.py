@@ -12,12 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache
 from typing import Any
 
-from tq.broker.authz.queue_filter import (
-    Items,
-    find_hidden_tasks,
-    is_task_visible,
-    is_tombstone_visible,
-)
+from tq.broker.authz.queue_filter import Items, find_hidden_tasks, is_task_visible, is_tombstone_visible
 from tq.broker.core.requester import Requester
 from tq.errors import Conflict, NotFound, TqError, from_wire, to_wire
 from tq.model import task_spec

@@ -29,12 +29,7 @@ class MembershipManager:
         join_requests: The new nodes that are waiting to be added.
     """
 
-    def __init__(
-        self,
-        context: NodeContext,
-        node_replacement: NodeReplacement,
-        repair: NodeRepair,
-    ) -> None:
+    def __init__(self, context: NodeContext, node_replacement: NodeReplacement, repair: NodeRepair) -> None:
         self.join_requests = JoinRequests(context)
         # Returns the nodes whose connections this node currently rejects. This and the next function are placeholders,
         # which `cluster_member.py` replaces with those of the peer transport.

@@ -29,10 +29,7 @@ def broker_routes(broker: Broker) -> health.Routes:
             status, {"ready": status == 200, "role": broker.node.role.name.lower(), "leader": broker.node.leader_id}
         )
 
-    return {
-        "/health/live": lambda _request: health.json_response(200, {"live": True}),
-        "/health/ready": ready,
-    }
+    return {"/health/live": lambda _request: health.json_response(200, {"live": True}), "/health/ready": ready}
 
 
 def visible_queues(principal: Principal) -> QueueScope | None:

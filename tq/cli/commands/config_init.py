@@ -185,9 +185,7 @@ def write_node_dirs(
         node_dir.mkdir()
         settings = "" if machine.existing_config else shared.extra_settings
         _create_file(
-            node_dir / CONFIG_FILE,
-            (render_config(machine, peers, shared.name) + settings).encode(),
-            PUBLIC_MODE,
+            node_dir / CONFIG_FILE, (render_config(machine, peers, shared.name) + settings).encode(), PUBLIC_MODE
         )
         _create_file(node_dir / CA_CERT_FILE, ca.certificate, PUBLIC_MODE)
         _create_file(node_dir / "node.pem", pair.certificate, PUBLIC_MODE)

@@ -22,18 +22,7 @@ from tq.cli.output import render
 from tq.cli.output.watch import fetch_and_print
 lazy from tq.diagnosis.failures import list_caveats
 
-PIPE_COLUMNS = (
-    "dead",
-    "retrying",
-    "error",
-    "place",
-    "queue",
-    "type",
-    "first_at",
-    "last_at",
-    "message",
-    "example",
-)
+PIPE_COLUMNS = ("dead", "retrying", "error", "place", "queue", "type", "first_at", "last_at", "message", "example")
 TERMINAL_COLUMNS = ("dead", "retrying", "error", "place", "message", "type", "last_at")
 WIDE_COLUMNS = (*TERMINAL_COLUMNS, "first_at", "queue", "example")
 UNSHORTENED_COLUMNS = ("error", "place")

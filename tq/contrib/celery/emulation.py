@@ -2,9 +2,7 @@
 
 from typing import Final, NoReturn
 
-from tq.errors import (
-    Unsupported,
-)
+from tq.errors import Unsupported
 
 _ALTERNATIVES: Final = {
     "link": "Use a chain instead: `task.s(...) | next.s()`",

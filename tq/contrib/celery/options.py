@@ -7,9 +7,7 @@ from typing import Any, Final
 from tq.client.specs import Retry
 from tq.contrib.celery.emulation import suggest_alternative
 from tq.contrib.celery_priorities import PRIORITY_BASE
-from tq.errors import (
-    Unsupported,
-)
+from tq.errors import Unsupported
 
 RETRIES_DEFAULT: Final = 3
 RETRY_DELAY_DEFAULT: Final = 180.0

@@ -12,15 +12,7 @@ from tq.client.models import Submitted, TaskInfo
 from tq.client.sync_client import Client
 from tq.contrib.celery.emulation import CeleryEmulation
 from tq.contrib.celery.errors import convert_error
-from tq.errors import (
-    NotFound,
-    RemoteError,
-    TaskCancelled,
-    TaskExpired,
-    TaskFailed,
-    TaskSkipped,
-    WaitTimeout,
-)
+from tq.errors import NotFound, RemoteError, TaskCancelled, TaskExpired, TaskFailed, TaskSkipped, WaitTimeout
 from tq.model.enums import FINAL_STATE_NAMES, STATE_NAMES
 from tq.model.views import AttemptError
 

@@ -153,12 +153,7 @@ def task_contender(context: DurableContext, handle: HandleInterface, *, is_own: 
 
 
 def _find_winner(
-    operation: DurableOperation,
-    contenders: dict[int, Contender],
-    timers: Timers,
-    lineup: _Lineup,
-    *,
-    is_recorded: bool,
+    operation: DurableOperation, contenders: dict[int, Contender], timers: Timers, lineup: _Lineup, *, is_recorded: bool
 ) -> Effects[int]:
     """Wait for the earliest candidate, and record and return its argument index.
 

@@ -21,12 +21,7 @@ _OLD_MISTAKES: Final = OnceLogger()
 
 
 def refuse(
-    context: DurableContext,
-    name: str,
-    message: str,
-    site: CallSite | None = None,
-    *,
-    is_discarded: bool = False,
+    context: DurableContext, name: str, message: str, site: CallSite | None = None, *, is_discarded: bool = False
 ) -> None:
     """Stop a task at a mistake in its call of ``name``. ``site`` defaults to the application's current line.
 

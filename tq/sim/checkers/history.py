@@ -364,7 +364,7 @@ def _check_fifo_order(entries: list[tuple[Submit, int, bool]]) -> Iterator[Viola
                 (submit.end, fence, submit.id)
                 for submit, fence, was_queued_once in same_priority
                 if was_queued_once and submit.end is not None
-            ),
+            )
         )
         accepted_count, highest = 0, (0, "")
         for submit, fence, _once in sorted(same_priority, key=lambda member: member[0].start):

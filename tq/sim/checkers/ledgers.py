@@ -108,10 +108,7 @@ class AccountHistory:
 
 
 def check_accounts(
-    history: AccountHistory,
-    accounts: list[FinalAccount],
-    *,
-    cancelled_ids: Container[bytes] = (),
+    history: AccountHistory, accounts: list[FinalAccount], *, cancelled_ids: Container[bytes] = ()
 ) -> Iterator[Violation]:
     """Yield all violations.
 

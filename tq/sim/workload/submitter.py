@@ -8,14 +8,7 @@ from tq.model.task_spec import FIELD_OF, ON_DONE, ON_FAILURE, ON_SUCCESS, Option
 from tq.protocol import messages as m
 from tq.sim.list_model import PageRequest
 from tq.sim.workload.actor import Actor
-from tq.sim.workload.shared import (
-    QUEUES,
-    SCHEDULE_QUEUE,
-    TYPES,
-    Workload,
-    submission_answers,
-    submission_row,
-)
+from tq.sim.workload.shared import QUEUES, SCHEDULE_QUEUE, TYPES, Workload, submission_answers, submission_row
 
 PRIORITIES = (50, 150, 150, 220)
 RETRY = Retry(4, 100, 2_000, 1_000, 200)

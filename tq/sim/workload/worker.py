@@ -12,14 +12,7 @@ from tq.protocol.grants import InputsPage, StepLogPage, decode_grants
 from tq.sim.checkers.history_records import RECEIVE_INPUTS, STORE_CHECKPOINT
 from tq.sim.workload.actor import Actor
 from tq.sim.workload.promises import WaitGenerator
-from tq.sim.workload.shared import (
-    ACCEPTED_ANSWERS,
-    QUEUES,
-    SCHEDULE_QUEUE,
-    TYPES,
-    WAIT_MS_MAX,
-    Workload,
-)
+from tq.sim.workload.shared import ACCEPTED_ANSWERS, QUEUES, SCHEDULE_QUEUE, TYPES, WAIT_MS_MAX, Workload
 from tq.sim.workload.steps import StepGenerator
 
 LARGE_BYTES = 40_000  # Some results are so large that two do not fit into one grant.

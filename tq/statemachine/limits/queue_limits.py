@@ -16,11 +16,7 @@ which is 0 if there is none.
 from tq.model.rates import Rate
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
-from tq.statemachine.limits.queue_capacity import (
-    RATE_ROW,
-    read_rate_state,
-    running_keys,
-)
+from tq.statemachine.limits.queue_capacity import RATE_ROW, read_rate_state, running_keys
 from tq.statemachine.limits.strict_rates import enforced_rate
 from tq.statemachine.queues.queue_settings import QueueSettings
 from tq.store import keys

@@ -7,11 +7,7 @@ from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.commands import Timer
 from tq.statemachine.hooks.hook_index import HookIndex
 from tq.statemachine.limits.definitions import limit_id, read_definitions
-from tq.statemachine.salvage.rows import (
-    Losses,
-    read_suffixes,
-    replace_timers,
-)
+from tq.statemachine.salvage.rows import Losses, read_suffixes, replace_timers
 from tq.statemachine.schedules import crons, pools
 from tq.statemachine.table_scan import scan
 from tq.store import keys

@@ -7,13 +7,7 @@ from itertools import chain
 from tq import limits
 from tq.model.enums import State
 from tq.statemachine.commands import Timer
-from tq.statemachine.salvage.rows import (
-    Losses,
-    add_if_missing,
-    read_suffixes,
-    read_tasks,
-    replace_timers,
-)
+from tq.statemachine.salvage.rows import Losses, add_if_missing, read_suffixes, read_tasks, replace_timers
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import read_task

@@ -20,12 +20,7 @@ from tq.statemachine.limits.limit_index import Charge
 from tq.statemachine.limits.named_limit import NamedLimit, read_named_limit
 from tq.statemachine.limits.queue_capacity import read_rate_state
 from tq.statemachine.queues.interning import NameTable
-from tq.statemachine.salvage.rows import (
-    delete_prefix,
-    read_suffixes,
-    read_tasks,
-    replace_timers,
-)
+from tq.statemachine.salvage.rows import delete_prefix, read_suffixes, read_tasks, replace_timers
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import read_task

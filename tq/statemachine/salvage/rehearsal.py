@@ -7,9 +7,7 @@ from tq import limits
 from tq.model.enums import FINAL_STATES
 from tq.statemachine.attempts.session_state import load_sessions
 from tq.statemachine.commands import Advance, Cancel, Command, DependentsStep, SessionClose, Timer
-from tq.statemachine.salvage.rows import (
-    read_tasks,
-)
+from tq.statemachine.salvage.rows import read_tasks
 from tq.statemachine.views import queries
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn

@@ -10,13 +10,7 @@ from tq.statemachine.commands import Timer
 from tq.statemachine.durable import mailbox, suspension_record
 from tq.statemachine.hooks.hook_index import HookIndex
 from tq.statemachine.queues.interning import find_name
-from tq.statemachine.salvage.rows import (
-    Losses,
-    add_if_missing,
-    read_suffixes,
-    read_tasks,
-    replace_timers,
-)
+from tq.statemachine.salvage.rows import Losses, add_if_missing, read_suffixes, read_tasks, replace_timers
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import read_task

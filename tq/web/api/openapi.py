@@ -32,11 +32,7 @@ def build_document(path_prefix: str = "") -> dict[str, Any]:
             paths.setdefault(path, {})[operation.method.lower()] = _describe_name_in_query_variant(described)
     return {
         "openapi": "3.1.0",
-        "info": {
-            "title": "tq",
-            "version": VERSION,
-            "description": "The HTTP API of tq, a distributed task queue.",
-        },
+        "info": {"title": "tq", "version": VERSION, "description": "The HTTP API of tq, a distributed task queue."},
         "servers": [{"url": path_prefix + API_PREFIX}],
         # The empty alternative makes the API key optional, because a cluster may not require one.
         "security": [{"key": []}, {}],

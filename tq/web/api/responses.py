@@ -56,7 +56,7 @@ def to_json_value(value: Any) -> Any:
         fields = {field.name: getattr(value, field.name) for field in attrs.fields(type(value))}
         if any(isinstance(item, list) for item in fields.values()):
             document = _encode_fields(
-                attrs.evolve(value, **{name: [] for name, item in fields.items() if isinstance(item, list)}),
+                attrs.evolve(value, **{name: [] for name, item in fields.items() if isinstance(item, list)})
             )
             return document | {
                 name: [to_json_value(element) for element in item]

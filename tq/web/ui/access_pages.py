@@ -31,11 +31,7 @@ async def show_keys(page: PageRequest, new_key: Any = None) -> Response:
     keys = await page.context.client.list_keys(timeout=LIST_KEYS_TIMEOUT_S)
     roles = [(role, ", ".join(names_of(from_roles(role)))) for role in ROLE_CHOICES]
     return page.render(
-        "keys.html",
-        keys=list(reversed(keys)),
-        new_key=new_key,
-        roles=roles,
-        next_key=api_keys.new(RealRandom()).text,
+        "keys.html", keys=list(reversed(keys)), new_key=new_key, roles=roles, next_key=api_keys.new(RealRandom()).text
     )
 
 

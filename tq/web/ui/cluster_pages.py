@@ -135,8 +135,7 @@ async def show_schedules(page: PageRequest) -> Response:
     """Render one page of the schedules. It starts at the schedule ``name``, or after the schedule ``after``."""
     query = page.request.query_params
     return page.render(
-        "crons.html",
-        **await crons.load_page(page.context, query.get("name", "").strip(), query.get("after", "")),
+        "crons.html", **await crons.load_page(page.context, query.get("name", "").strip(), query.get("after", ""))
     )
 
 

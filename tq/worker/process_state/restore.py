@@ -400,9 +400,5 @@ class LeakMonitor:
             self._log.warning("handlers may be leaking threads", threads=threads)
         if descriptors > self._descriptors_max:
             self._descriptors_max = (descriptors + fd_limit()) // 2
-            self._log.warning(
-                "handlers may be leaking file descriptors",
-                open=descriptors,
-                limit=fd_limit(),
-            )
+            self._log.warning("handlers may be leaking file descriptors", open=descriptors, limit=fd_limit())
         return {"threads": threads, "descriptors": descriptors}

@@ -46,8 +46,7 @@ class Indexed:
 
 
 @app.durable_task(
-    limits=[daily.per(lambda tenant, is_paid: None if is_paid else tenant)],
-    fair_key=lambda tenant: tenant,
+    limits=[daily.per(lambda tenant, is_paid: None if is_paid else tenant)], fair_key=lambda tenant: tenant
 )
 def index(tenant: str, text: str, is_paid: bool) -> Indexed:
     summary = summarize(text[:100_000])  # The model's context is limited.

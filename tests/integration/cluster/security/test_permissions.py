@@ -16,13 +16,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 
 from tests.integration.cluster.processes import Sandbox, tq_within
-from tests.integration.cluster.security.endpoints import (
-    HIDDEN,
-    OTHER,
-    PAGES,
-    ROWS,
-    Shop,
-)
+from tests.integration.cluster.security.endpoints import HIDDEN, OTHER, PAGES, ROWS, Shop
 from tq.auth.permissions import NAMES, Permission
 from tq.web.api import protobuf
 from tq.web.api.routes import OPERATIONS_BY_NAME

@@ -77,15 +77,7 @@ def peers() -> list[Peer]:
 @contextmanager
 def on_tq(sandbox: Sandbox, environ: dict[str, str], slots: int, nodes: int) -> Iterator[Server]:
     address = tq(sandbox, nodes)
-    argv = [
-        *TQ_COMMAND,
-        "worker",
-        "tests.tools.peers.steps.on_tq",
-        "--concurrency",
-        str(slots),
-        "--brokers",
-        address,
-    ]
+    argv = [*TQ_COMMAND, "worker", "tests.tools.peers.steps.on_tq", "--concurrency", str(slots), "--brokers", address]
     sandbox.process("worker", argv, environ=environ).start()
     yield Server(address)
 

@@ -40,8 +40,7 @@ def test_part_keeps_its_not_before(shape, way):
 
 
 @pytest.mark.parametrize(
-    ("select", "delay", "start_s"),
-    [("task", 0, WORK_S + 1), ("group", 10, DUE_S), ("group", 200, WORK_S + 201)],
+    ("select", "delay", "start_s"), [("task", 0, WORK_S + 1), ("group", 10, DUE_S), ("group", 200, WORK_S + 201)]
 )
 def test_only_a_tasks_own_retry_starts_it_early(select, delay, start_s):
     with Shop().running() as shop:

@@ -37,10 +37,7 @@ Fields = tuple[Any, ...]
 ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.Hello: [],  # HELLO precedes authentication.
     m.Ping: [()],
-    m.SubmitTask: [
-        ([task(7, queue="salaries")],),
-        ([task(8, queue="mail", depends_on=((HIDDEN, ON_DONE),))],),
-    ],
+    m.SubmitTask: [([task(7, queue="salaries")],), ([task(8, queue="mail", depends_on=((HIDDEN, ON_DONE),))],)],
     m.GetTask: [(HIDDEN,), (THEIR_GROUP,), (VISIBLE,), (AFTER,), (AFTER, 8), (HIDDEN, 8)],
     m.GetStates: [([HIDDEN, THEIR_GROUP, VISIBLE, NOWHERE],)],
     m.ListTasks: [
@@ -58,7 +55,7 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
             )
             for limit in (1, 2, 100)
             for oldest in (False, True)
-        ],
+        ]
     ],
     m.WaitTask: [(HIDDEN, 0), (THEIR_GROUP, 0)],
     m.WaitTasks: [([HIDDEN, THEIR_GROUP, NOWHERE], 0)],

@@ -77,8 +77,7 @@ def test_requests_go_only_to_a_member_that_has_reported_since_it_connected():
 
 
 @pytest.mark.parametrize(
-    ("state_format", "behaviour", "count"),
-    [(1, SILENT, 2), (1, CURRENT, 1), (1, LEFT, 1), (OLDEST_LIVE, SILENT, 1)],
+    ("state_format", "behaviour", "count"), [(1, SILENT, 2), (1, CURRENT, 1), (1, LEFT, 1), (OLDEST_LIVE, SILENT, 1)]
 )
 def test_lost_query_is_repeated(state_format, behaviour, count):
     rig = Rig(state_format)

@@ -419,9 +419,7 @@ def test_principal_is_sent_to_the_leader(principal: Principal, reported: list[li
     client = BrokerRig().connect()
     client.connection.principal = principal
     relay = Relay(
-        SeededRandom(1),
-        lambda _peer, data: sent.append(cbor.loads(data)) is None,
-        lambda *_: client.connection,
+        SeededRandom(1), lambda _peer, data: sent.append(cbor.loads(data)) is None, lambda *_: client.connection
     )
     for rid in (1, 2):
         relay.forward("leader", client.connection, m.Workers(rid))

@@ -25,10 +25,7 @@ class Rig:
         self.dirty: Any = {}
         self.returned: list[tuple[bytes, list[Any]]] = []
         self.connection = Connection(
-            self.socket,
-            "peer",
-            self.dirty,
-            lambda session, grants: self.returned.append((session, grants)),
+            self.socket, "peer", self.dirty, lambda session, grants: self.returned.append((session, grants))
         )
         self.client = ClientConnection()
         self.rid = 0

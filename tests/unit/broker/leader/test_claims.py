@@ -773,11 +773,9 @@ def test_released_task_wakes_the_next_claim(rig):
 
 def types_of(kind: str, number: int) -> tuple[str, ...]:
     """Return task types that are unrelated to the tasks in these tests."""
-    return {
-        "the same": ("idle",),
-        "each its own": (f"idle-{number}",),
-        "many": tuple(f"idle-{n}" for n in range(50)),
-    }[kind]
+    return {"the same": ("idle",), "each its own": (f"idle-{number}",), "many": tuple(f"idle-{n}" for n in range(50))}[
+        kind
+    ]
 
 
 @pytest.mark.parametrize("kind", ["the same", "each its own", "many"])

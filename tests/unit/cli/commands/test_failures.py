@@ -11,12 +11,7 @@ from tq.client.models import FailureGroup
 def test_failures_are_listed_with_error_and_location():
     header, line = run(FakeClient(), "failures").stdout.splitlines()
     row = dict(zip(header.split("\t"), line.split("\t"), strict=True))
-    assert (row["dead"], row["retrying"], row["error"], row["place"]) == (
-        "2",
-        "1",
-        "OutOfStock",
-        "shop/mail.py:send",
-    )
+    assert (row["dead"], row["retrying"], row["error"], row["place"]) == ("2", "1", "OutOfStock", "shop/mail.py:send")
     assert json.loads(run(FakeClient(), "failures", "-o", "json").stdout)[0]["example"] == ID
 
 

@@ -136,16 +136,8 @@ def worker(*types: str, queues: tuple[str, ...]) -> WorkerInfo:
     [
         (["photos.thumbnail"], "thumbs", "submitted to queue thumbs"),
         (["photos.thumbnail", "--queue", "thumbs"], "thumbs", ""),
-        (
-            ["photos.thumbnail", "--queue", "tumbs"],
-            "tumbs",
-            "only serve these queues: mail, thumbs",
-        ),
-        (
-            ["photos.thumbnail", "--id", ID],
-            "default",
-            "only serve these queues: mail, thumbs",
-        ),
+        (["photos.thumbnail", "--queue", "tumbs"], "tumbs", "only serve these queues: mail, thumbs"),
+        (["photos.thumbnail", "--id", ID], "default", "only serve these queues: mail, thumbs"),
         (["echo"], "default", ""),
         (["thumbnail"], "default", "the task type photos.thumbnail?"),
         (["other"], "default", "no connected worker takes other from queue default"),
@@ -304,13 +296,7 @@ def test_errors_have_an_exit_code_and_advice(error: Exception, code: int, expect
     assert "Traceback" not in result.stderr
 
 
-EXIT_CODES = {
-    "UNAVAILABLE": 3,
-    "NOT_LEADER": 3,
-    "UNAUTHENTICATED": 4,
-    "PERMISSION_DENIED": 4,
-    "CONFIG": 2,
-}
+EXIT_CODES = {"UNAVAILABLE": 3, "NOT_LEADER": 3, "UNAUTHENTICATED": 4, "PERMISSION_DENIED": 4, "CONFIG": 2}
 """Every other error exits with 1."""
 
 

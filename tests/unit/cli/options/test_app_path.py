@@ -37,8 +37,7 @@ def test_file_names_resolve_to_modules(typed: str, module: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("typed", "expected"),
-    [("gone.py", "gone.py does not exist"), ("../other.py", "cannot be imported")],
+    ("typed", "expected"), [("gone.py", "gone.py does not exist"), ("../other.py", "cannot be imported")]
 )
 def test_file_that_cannot_be_imported_is_rejected(typed: str, expected: str) -> None:
     """Its tasks would get different names from those that submitters use."""

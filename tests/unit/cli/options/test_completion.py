@@ -113,13 +113,7 @@ def test_command_for_an_unknown_queue_warns_and_proceeds(args: list[str], expect
 
 @pytest.mark.parametrize(
     "args",
-    [
-        ["list"],
-        ["list", "-o", "json"],
-        ["retry", "--yes"],
-        ["purge", "--yes", "-o", "json"],
-        ["purge", "--dry-run"],
-    ],
+    [["list"], ["list", "-o", "json"], ["retry", "--yes"], ["purge", "--yes", "-o", "json"], ["purge", "--dry-run"]],
 )
 def test_filter_without_matches_warns_about_an_unknown_queue(args: list[str]) -> None:
     from tests.unit.cli.fake import ID

@@ -111,10 +111,7 @@ def test_invalid_groups_are_rejected(client: Client) -> None:
 def test_rejection_reports_the_root_cause() -> None:
     reason = Conflict("it is in another group")
     undone = Submitted(bytes(16), "not_done", None, NotDone("another item was refused"))
-    items = [
-        undone,
-        Submitted(bytes(16), "conflict", None, reason),
-    ]
+    items = [undone, Submitted(bytes(16), "conflict", None, reason)]
     assert find_rejection_cause(items) == 1
     assert find_rejection_cause(items[:1]) == 0
     with pytest.raises(BatchRefused, match="it is in another group"):

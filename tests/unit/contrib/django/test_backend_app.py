@@ -22,18 +22,7 @@ from django.test import override_settings
 from pydantic import BaseModel
 
 from tests.unit.contrib.django_site import TASKS
-from tq import (
-    App,
-    BrokerUnavailable,
-    Finished,
-    JsonCodec,
-    Middleware,
-    Retry,
-    current,
-    group,
-    sleep,
-    step,
-)
+from tq import App, BrokerUnavailable, Finished, JsonCodec, Middleware, Retry, current, group, sleep, step
 from tq.contrib.django import TqBackend, app, on_commit, options, submission, waiting_thread
 from tq.contrib.django.results import _build_error
 from tq.errors import ConfigError

@@ -46,10 +46,7 @@ SUBMISSIONS = {
 
 @pytest.fixture
 def django_test():
-    options = {
-        "brokers": "127.0.0.1:1",
-        "unreachable_timeout": 0.01,
-    }
+    options = {"brokers": "127.0.0.1:1", "unreachable_timeout": 0.01}
     setup_test_environment()
     with override_settings(TASKS={"default": BACKEND | {"OPTIONS": options}}):
         yield

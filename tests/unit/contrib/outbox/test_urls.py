@@ -218,8 +218,7 @@ def test_no_usage_error_contains_a_password(command, address):
 
 
 @pytest.mark.parametrize(
-    ("query", "mode"),
-    [("ssl=require", "require"), ("port=1&ssl=verify-full", "verify-full"), ("ssl=true", "require")],
+    ("query", "mode"), [("ssl=require", "require"), ("port=1&ssl=verify-full", "verify-full"), ("ssl=true", "require")]
 )
 def test_the_tls_mode_reaches_the_driver(query: str, mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
     modes: list[str] = []

@@ -76,7 +76,7 @@ class Engine:
 
 class TestConformance(DurableEngineSuite):  # type: ignore[misc]
     support: ClassVar[dict[str, Support]] = {
-        "Timers": Support("refused", "its timers live in one process", match="does not support durable execution"),
+        "Timers": Support("refused", "its timers live in one process", match="does not support durable execution")
     }
 
     @pytest.fixture

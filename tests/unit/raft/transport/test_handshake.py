@@ -40,12 +40,7 @@ OLD, NEW = b"the-old-secret-of-ours", b"the-new-secret-of-ours"
 
 
 @pytest.mark.parametrize(
-    ("one", "other"),
-    [
-        (OLD, OLD + b"\n" + NEW),
-        (OLD + b"\n" + NEW, NEW + b"\n" + OLD),
-        (NEW + b"\n" + OLD, NEW),
-    ],
+    ("one", "other"), [(OLD, OLD + b"\n" + NEW), (OLD + b"\n" + NEW, NEW + b"\n" + OLD), (NEW + b"\n" + OLD, NEW)]
 )
 def test_secret_rotates_one_node_at_a_time(one: bytes, other: bytes) -> None:
     for initiator, acceptor in (pair(one, other), pair(other, one)):

@@ -51,10 +51,7 @@ async def test_unthrottled_connection_does_not_yield(autojump_clock: object) -> 
 
 
 async def test_idle_loop_raises_budget(autojump_clock: object) -> None:
-    for budget, waits_s in (
-        (busy(), 0.04 / CPU_SHARE),
-        (PreauthBudget(lambda: 0.0), 0.04 / (CPU_SHARE + IDLE_SHARE)),
-    ):
+    for budget, waits_s in ((busy(), 0.04 / CPU_SHARE), (PreauthBudget(lambda: 0.0), 0.04 / (CPU_SHARE + IDLE_SHARE))):
         await budget.wait_for_budget()
         budget.charge(BURST_S + 0.04)
         started_s = trio.current_time()

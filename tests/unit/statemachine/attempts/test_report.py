@@ -169,9 +169,7 @@ def test_unverifiable_repeat_counts_as_identical() -> None:
     assert d.report(*three, Outcome.SNOOZE, 50) == ReportOutcome.ALREADY
 
 
-def test_repeat_lookup_does_not_affect_rest_of_entry(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_repeat_lookup_does_not_affect_rest_of_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Release 0.1.0 did not perform this lookup, and its nodes must reach the same state."""
     d = Driver()
     d.open_session()

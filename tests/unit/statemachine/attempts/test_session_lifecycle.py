@@ -200,13 +200,7 @@ def test_read_budget_defers_large_tasks_to_next_entry(monkeypatch: pytest.Monkey
     d.make_dead(*range(7), payload=bytes(1_000))
     assert [
         item[1] and item[1][0] for item in d.execute(c.Purge(d.new_operation_id(), [id_of(n) for n in range(5)]))
-    ] == [
-        None,
-        None,
-        None,
-        "BACKPRESSURE",
-        "BACKPRESSURE",
-    ]
+    ] == [None, None, None, "BACKPRESSURE", "BACKPRESSURE"]
     d.now_ms += limits.DEAD_KEEP_MS_DEFAULT
     assert [d.advance(Timer.RETENTION), d.advance(Timer.RETENTION), d.advance(Timer.RETENTION)] == [3, 1, 0]
 

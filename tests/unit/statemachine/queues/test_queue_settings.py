@@ -174,13 +174,7 @@ def test_settings_index_serves_fast_paths() -> None:
     rules.put(d.txn, 6, change(["concurrency", 1]))
     assert [
         *map(list, (rules.paused, rules.length_limits, rules.with_defaults, rules.with_retention, rules.limited))
-    ] == [
-        [1],
-        [2],
-        [3],
-        [4],
-        [5, 6],
-    ]
+    ] == [[1], [2], [3], [4], [5, 6]]
     assert len(rules.length_limits[2][1]) == 9, "three states of three bands"
     assert rules.get(4).retention_ms(State.DEAD) == 5
     assert rules.get(4).retention_ms(State.COMPLETED) is None

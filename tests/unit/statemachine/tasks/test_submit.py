@@ -130,11 +130,7 @@ def test_events_follow_batch_order() -> None:
     d = Driver()
     specs = [encode(Spec(id_of(1), "t", b"", delay_ms=5)), encode(Spec(id_of(2), "t", b""))]
     events = [(kind, id) for kind, id, *_ in d.apply(c.Submit(specs)).events]
-    assert events == [
-        (EventKind.CREATED, id_of(1)),
-        (EventKind.SCHEDULED, id_of(1)),
-        (EventKind.CREATED, id_of(2)),
-    ]
+    assert events == [(EventKind.CREATED, id_of(1)), (EventKind.SCHEDULED, id_of(1)), (EventKind.CREATED, id_of(2))]
 
 
 def test_elapsed_delay_makes_task_pending() -> None:

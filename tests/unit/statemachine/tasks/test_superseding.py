@@ -5,16 +5,7 @@ import pytest
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq.errors import InvalidRequest
 from tq.model.enums import Outcome, SubmitOutcome
-from tq.model.task_spec import (
-    ON_DONE,
-    ON_SUCCESS,
-    UNIQUE_CANCEL,
-    UNIQUE_PENDING,
-    UNIQUE_RUNNING,
-    Spec,
-    encode,
-    parse,
-)
+from tq.model.task_spec import ON_DONE, ON_SUCCESS, UNIQUE_CANCEL, UNIQUE_PENDING, UNIQUE_RUNNING, Spec, encode, parse
 from tq.statemachine import commands as c
 from tq.store.tables import Table
 

@@ -57,9 +57,7 @@ def test_slice_size_does_not_affect_outcome(monkeypatch: pytest.MonkeyPatch) -> 
     rng = random.Random(5)
     batch = [
         child(
-            n,
-            *rng.sample(range(1, n), min(n - 1, rng.randrange(4))),
-            on=rng.choice([ON_SUCCESS, ON_FAILURE, ON_DONE]),
+            n, *rng.sample(range(1, n), min(n - 1, rng.randrange(4))), on=rng.choice([ON_SUCCESS, ON_FAILURE, ON_DONE])
         )
         for n in range(1, 200)
     ]

@@ -45,12 +45,7 @@ FAILING = attrs.evolve(HISTORY, lately={"pay": (5.0, 4.1, 0.9)})
         ),
         ({"failures": [DEAD]}, "later", "1 non-urgent problem", "10 tasks/s"),
         ({"queues": [MAIL], "workers": ()}, "now", "1 urgent problem", "10 tasks/s"),
-        (
-            {"queues": [TYPO], "failures": [CHARGES], "history": FAILING},
-            "now",
-            "2 urgent problems",
-            "10 tasks/s",
-        ),
+        ({"queues": [TYPO], "failures": [CHARGES], "history": FAILING}, "now", "2 urgent problems", "10 tasks/s"),
         (
             {"status": {**HEALTHY_STATUS, "may_lose": 0, "nodes": [NODE, NODE, DOWN]}},
             "now",

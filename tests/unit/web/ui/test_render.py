@@ -41,10 +41,7 @@ def test_low_rate_is_shown_per_minute(number: float | None, expected: str) -> No
     ("facts", "expected"),
     [
         ({"queue": "mail", "paused": True, "reason": "away"}, "mail, away"),
-        (
-            {"key": "h2G5", "name": "deploy", "permissions": ["read", "submit"], "queues": []},
-            "deploy, read, submit",
-        ),
+        ({"key": "h2G5", "name": "deploy", "permissions": ["read", "submit"], "queues": []}, "deploy, read, submit"),
     ],
 )
 def test_audit_details_are_listed(facts: dict[str, Any], expected: str) -> None:

@@ -24,11 +24,7 @@ TASK = {"type": "pdf", "queue": "print", "reason": None}
         ({"state": "pending", "limit": {"name": "order_key", "held_by": ["x"]}}, "order key", "tq explain x"),
         ({"state": "pending", "ahead": 3, "limit": {"name": "rate"}}, "rate limit", "tq queues set print --rate RATE"),
         ({"state": "dead", "reason": "poison"}, "worker log", ""),
-        (
-            {"state": "cancelled", "is_undone": True, "refused_undos": [["u", "refund", "full"]]},
-            "refund",
-            "",
-        ),
+        ({"state": "cancelled", "is_undone": True, "refused_undos": [["u", "refund", "full"]]}, "refund", ""),
     ],
 )
 def test_blocked_or_dead_task_gets_a_suggestion(facts: dict[str, Any], expected: str, command: str) -> None:

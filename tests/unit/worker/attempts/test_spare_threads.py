@@ -48,8 +48,7 @@ def test_process_keeps_its_slot_until_it_is_killed():
 
 
 @pytest.mark.parametrize(
-    ("stuck", "ending", "frees_a_slot"),
-    [([1], 1, False), ([1], 2, True), ([1, 2], 1, True), ([1, 2], 2, True)],
+    ("stuck", "ending", "frees_a_slot"), [([1], 1, False), ([1], 2, True), ([1, 2], 1, True), ([1, 2], 2, True)]
 )
 def test_ending_thread_starts_a_prefetched_task_only_if_that_frees_a_slot(stuck, ending, frees_a_slot):
     rig = CoreRig(1, spare_threads=1)

@@ -170,13 +170,7 @@ def test_child_sends_progress_and_checkpoints(wire: Wire) -> None:
         wire.words.append(wire.receive())
     assert list(map(decode_request, wire.words)) == [Progress(1, 2, "begins")]
     wire.reply(number)
-    assert wire.receive_frame() == [
-        pipe_protocol.OUTCOME,
-        5,
-        COMPLETE,
-        ["application/octet-stream", b"old new"],
-        False,
-    ]
+    assert wire.receive_frame() == [pipe_protocol.OUTCOME, 5, COMPLETE, ["application/octet-stream", b"old new"], False]
 
 
 def test_rejected_checkpoint_raises_in_the_handler(wire: Wire) -> None:

@@ -4,11 +4,7 @@ import pytest
 
 from tq import limits
 from tq.sim.random import SeededRandom
-from tq.worker.executors.recycling import (
-    NO_RECYCLING,
-    RecyclingBudget,
-    RecyclingLimits,
-)
+from tq.worker.executors.recycling import NO_RECYCLING, RecyclingBudget, RecyclingLimits
 
 
 def tasks_until_recycling(tasks_max: int, seed: int) -> int:

@@ -145,11 +145,7 @@ def test_traceback_files_include_causes_and_syntax_errors(tmp_path: Path) -> Non
     assert not {path for path in traceback_files(outer) if "site-packages" in path}
 
 
-FIXES = {
-    "the file itself": "a.py",
-    "another one beside it": "b.py",
-    "one that is written now": "new.py",
-}
+FIXES = {"the file itself": "a.py", "another one beside it": "b.py", "one that is written now": "new.py"}
 
 
 @pytest.mark.parametrize("name", FIXES.values(), ids=FIXES)

@@ -28,10 +28,7 @@ class Rig:
         self.is_busy = True
         self.calls: list[str] = []
         self.watch = Watchdog(
-            self.clock,
-            lambda: self.is_busy,
-            lambda: self.calls.append("heartbeat"),
-            lambda: self.calls.append("end"),
+            self.clock, lambda: self.is_busy, lambda: self.calls.append("heartbeat"), lambda: self.calls.append("end")
         )
         self.watch.loops.append(WatchedLoop("trio", threading.get_ident(), self.posted.append))
 

@@ -33,11 +33,7 @@ def test_valid_settings_can_be_encoded() -> None:
         ({"name": "\udce9"}, ["t"], "worker name .*UTF-8"),
         ({"name": "a\nb"}, ["t"], "worker name .*control characters"),
         ({"queues": ["q" * 129]}, ["t"], "queue 'qqq"),
-        (
-            {"queues": [f"q{n}" for n in range(101)]},
-            ["t"],
-            "101 queues.* 100.*--queues",
-        ),
+        ({"queues": [f"q{n}" for n in range(101)]}, ["t"], "101 queues.* 100.*--queues"),
         ({"concurrency": 0}, ["t"], "concurrency is 0"),
         ({}, [f"t{n}" for n in range(1_001)], "1,001 task types.* 1,000"),
         ({}, ["\ud800"], "task type '.ud800' .*UTF-8"),

@@ -11,15 +11,7 @@ import pytest
 
 from tests.integration.cluster.embedded.hosts import recipes
 from tests.integration.cluster.embedded.hosts.sites import Site
-from tests.integration.cluster.embedded.hosts.table import (
-    COMMANDS,
-    GUNICORN,
-    HOSTS,
-    Edit,
-    Host,
-    Start,
-    Workers,
-)
+from tests.integration.cluster.embedded.hosts.table import COMMANDS, GUNICORN, HOSTS, Edit, Host, Start, Workers
 from tests.integration.cluster.embedded.queues import WAIT_S, find_brokers, until
 from tests.integration.cluster.processes import Sandbox
 
