@@ -105,6 +105,8 @@ def test_plugin_imports_lazily(module: str) -> None:
     assert {name for name in loaded if name.split(".")[0] == "tq"} <= {
         "tq",
         "tq._stored_paths",
+        "tq.runtime",
+        "tq.runtime.lazy_names",
         "tq.testing",
         "tq.testing.plugin",
     }
