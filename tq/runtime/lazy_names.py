@@ -13,23 +13,18 @@ from types import LazyImportType
 
 type Filter = Callable[[str | None, str, tuple[str, ...] | None], bool]
 
-_LAZY_KEYWORD = 1  # This bit is set in the argument of the `IMPORT_NAME` instruction.
-
 
 class _OwnImportFilter:
-    """Keeps tq's ``lazy import`` statements lazy, and leaves all other imports to the application's filter."""
+    """Exempts tq's modules from the application's filter, which still decides all other imports."""
 
     def __init__(self, other: Filter | None) -> None:
         self._other = other
 
     def __call__(self, importer: str | None, name: str, fromlist: tuple[str, ...] | None) -> bool:
-        if importer is not None and importer.partition(".")[0] == "tq":
-            frame = sys._getframe(1)
-            names = frame.f_globals
-            if names.get("__name__") == importer:  # Otherwise, the caller is another filter.
-                names.setdefault("__dir__", lambda: _list_resolved(names))
-                if frame.f_code.co_code[frame.f_lasti + 1] & _LAZY_KEYWORD:
-                    return True
+        if importer is not None and importer.partition(".")[0] == "tq" and importer in sys.modules:
+            names = vars(sys.modules[importer])
+            names.setdefault("__dir__", lambda: _list_resolved(names))
+            return True
         return self._other is None or self._other(importer, name, fromlist)
 
 
