@@ -106,7 +106,7 @@ def test_compensation_that_holds_the_key_is_not_cancelled(broker, rival, seconds
         assert (done[0], later.ended_at - earlier.ended_at > 99) == ("first", True)
 
 
-@pytest.mark.parametrize("route", ["child", "member", "grandchild", "replaced"])
+@pytest.mark.parametrize("route", ["child", "member", "grandchild", "replaced", "chain", "returned", "returned chain"])
 def test_task_that_a_compensation_awaits_is_not_cancelled(broker, route):
     app, done = App(), []
     note = step(name="note")(lambda text: done.append(text))
@@ -117,13 +117,15 @@ def test_task_that_a_compensation_awaits_is_not_cancelled(broker, route):
         note(name)
 
     middle = app.durable_task(name="middle")(lambda: restock.task("undo").result())
+    refund = app.task(name="refund")(lambda _restocked: None)
 
     @app.durable_task(name="release")
-    def release() -> None:
+    def release():
         if route == "replaced":
             restock.submit("outdated")
         call = middle.task() if route == "grandchild" else restock.task("undo")
-        (group([call]) if route == "member" else call).result()
+        call = call.then(refund) if route.endswith("chain") else group([call]) if route == "member" else call
+        return call if route.startswith("returned") else call.result()
 
     reserve = step(name="reserve", undo=release)(lambda: None)
 
