@@ -5,6 +5,7 @@ A *run* is one attempt's execution of a task that has a step log. The worker cal
 ``stopping_outcome``. The blocking variants use ``InterruptibleWait``, so the handler can be stopped while it waits.
 """
 
+from contextlib import nullcontext
 from typing import Final
 
 from tq import limits
@@ -15,6 +16,7 @@ from tq.durable.function_calls import acall_function, call_function
 from tq.durable.replay.branches import enter_function
 from tq.durable.replay.cancellations import track_timeouts, track_trio_timeouts
 from tq.durable.replay.lost_cleanups import has_aborted_cleanup
+from tq.durable.replay.shields import is_in_cancelled_scope, shield
 from tq.durable.replay.step_errors import RERUN_ADVICE, ErrorPause
 from tq.durable.replay.step_log import StepLog
 from tq.durable.replay.warnings import warn_snooze_after_final_error
@@ -119,7 +121,9 @@ async def afinish_run(context: DurableContext, step_log: StepLog, outcome: Attem
     _close(step_log, outcome)
     await step_log.writer.await_until(step_log.is_idle)
     _record_end(context, step_log, outcome)
-    await step_log.writer.await_until(step_log.writer.is_flushed)
+    # On trio, the cancellation would be reported before the records that preserve a tagged task's cleanup.
+    with shield(context) if context.has_tags and context.cancelled and is_in_cancelled_scope() else nullcontext():
+        await step_log.writer.await_until(step_log.writer.is_flushed)
     return _final_outcome(step_log, outcome)
 
 
@@ -180,6 +184,8 @@ def _record_end(context: DurableContext, step_log: StepLog, outcome: AttemptOutc
             # Such a history has no record that lists what to retry. A step whose latest record is a try runs again.
             for key, name in step_log.errors.rejected_results.items():
                 step_log.append(step_record.encode_try(key, name, 0), continues=False, tries=0)
+    if step_log.has_refused_cleanup and context.cancelled and not step_log.writer.next_unsent_number:
+        step_log.append(step_record.EMPTY_ROW, continues=False)  # The broker ignores the cleanup of an empty history.
     if context.has_tags and not has_succeeded and _leaves_cleanup_undone(step_log):
         step_log.write_notes()  # The broker recognizes only the exact rows.
         step_log.append(step_record.ABORTED_CLEANUP_ROW, continues=False)

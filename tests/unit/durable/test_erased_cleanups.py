@@ -244,3 +244,24 @@ def test_task_that_has_died_in_a_task_group_is_purged(broker):
 
     shop.start(broker, order)
     assert broker.client.erase("acme").purged == 1
+
+
+@pytest.mark.parametrize("runtime", ["asyncio", "trio"])
+@pytest.mark.parametrize(
+    ("kind", "options", "is_listed"),
+    [("durable_task", {}, False), ("durable_task", {"wait_for_cleanup": False}, True), ("task", {}, True)],
+)
+def test_block_is_not_lost_if_the_task_is_cancelled_before_its_first_step(broker, runtime, kind, options, is_listed):
+    shop = Shop(runtime)
+
+    async def order() -> None:
+        try:
+            await (asyncio if runtime == "asyncio" else trio).Event().wait()
+        finally:
+            await shop.arefund()
+
+    shop.start(broker, order, kind=kind, **options)
+    if is_listed:
+        assert (causes(broker), shop.log) == ({"order": "failed_cleanup"}, [])
+    else:
+        assert (broker.client.erase("acme").purged, shop.log) == (1, ["refund"])
