@@ -59,6 +59,7 @@ INTERNAL_MODULES: Final = (
 """Prefixes of tq's modules that call handlers. Their leading frames are removed from tracebacks."""
 OUTCOME_REFUSED: Final = "OutcomeRefused"
 RESULT_TOO_LARGE: Final = "ResultTooLarge"
+GROUP_SIGNALLED: Final = "GroupSignalled"
 
 
 PermanenceCheck = Callable[[BaseException], bool | str]
@@ -130,6 +131,10 @@ class LimitsMissing(Snooze):
         super().__init__(0)
         self.args = (f"the task must first wait for its limits: {', '.join(use.name for use in uses)}",)
         self.uses = uses
+
+
+class GroupSignalled(RetryAfter):
+    """A signal has ended one of the attempt's programs, and either the task itself or an operator has sent it."""
 
 
 class NeedsUpgrade(Snooze):

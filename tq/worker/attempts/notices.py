@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from tq import limits
+from tq.attempt.outcomes import GROUP_SIGNALLED
 from tq.attempt.state import AttemptState
 from tq.durable import open_steps
 from tq.limits import SESSION_TASKS_MAX
@@ -85,11 +86,12 @@ class CrashNotices:
         self._notices: deque[_Notice] = deque(maxlen=SESSION_TASKS_MAX)
         self._is_due = False
 
-    def on_crashed(self, attempt: RunningAttempt, description: str) -> None:
+    def on_crashed(self, attempt: RunningAttempt, error: AttemptError) -> None:
         if attempt.stop_reason is not None:
             return
-        if not attempt.context.draining:  # Otherwise, closing the session returns the task without counting a crash.
-            self.unreported.append((attempt, description))
+        # Otherwise, closing the session returns the task without counting a crash.
+        if not attempt.context.draining or error.type == GROUP_SIGNALLED:
+            self.unreported.append((attempt, error.message))
         if attempt.timeout_ms:
             self._notices.append(_Notice(attempt.id, attempt.fence, attempt.started_ms + attempt.timeout_ms))
             self._is_due = True

@@ -12,10 +12,11 @@ import attrs
 lazy import psutil
 
 from tq.attempt.logger import get_log
+from tq.attempt.outcomes import GroupSignalled
 from tq.system import RealClock
 from tq.util.interrupt_safe import Event
 from tq.util.running_task import CURRENT_STEP
-from tq.verdicts import RetryAfter, Snooze, Stopped
+from tq.verdicts import Snooze, Stopped
 from tq.worker.context import AttemptContext
 from tq.worker.lifecycle.sweeper import KILL_POLLS, POLL_S, TERMINATE_POLLS, send_signal
 from tq.worker.programs import marks
@@ -144,7 +145,7 @@ class AttemptPrograms:
             return
         self.stop(is_urgent=True)
         if not is_from_outside:  # The task may send it in every attempt, so this one has to count.
-            context.stop_with(RetryAfter(RETURN_DELAY_S, OWN_SIGNAL))
+            context.stop_with(GroupSignalled(RETURN_DELAY_S, OWN_SIGNAL))
         get_log().warning("task will run again, because a signal hit its subprocess", id=context.id, type=context.type)
         context.stop_with(Snooze(RETURN_DELAY_S))
 

@@ -114,13 +114,17 @@ def test_task_returns_if_a_signal_to_the_group_has_hit_its_program(rig: Rig, hos
     assert {info.attempt for name, info in infos.items() if name not in unharmed} == {0}
 
 
-@pytest.mark.parametrize(("host", "way"), [("worker", "system"), ("embedded", "nested")])
-def test_script_that_signals_its_group_uses_up_its_attempts(rig: Rig, host: str, way: str) -> None:
+@pytest.mark.parametrize(
+    ("host", "way", "max_attempts"), [("worker", "system", 1), ("embedded", "nested", 1), ("worker", "nested", 2)]
+)
+def test_exited_sender_uses_an_attempt_or_else_a_crash(rig: Rig, host: str, way: str, max_attempts: int) -> None:
     rig.start_host(host)
-    id = rig.submit("end_worker", way)
+    id = rig.submit("end_worker", way, retry=Retry(max_attempts=max_attempts))
     rig.worker.wait(WAIT_S)
     info = rig.client.get(id)
-    assert (info.state, info.attempt, "start_new_session=True" in str(info.error)) == ("dead", 1, True)
+    assert info.state in ("scheduled", "pending")
+    assert (info.attempt, info.crashes) == ((0, 1) if max_attempts == 1 else (1, 0))
+    assert "start_new_session=True" in str(info.error)
 
 
 @pytest.mark.parametrize("host", CASES)
