@@ -121,8 +121,9 @@ async def afinish_run(context: DurableContext, step_log: StepLog, outcome: Attem
     _close(step_log, outcome)
     await step_log.writer.await_until(step_log.is_idle)
     _record_end(context, step_log, outcome)
-    # On trio, the cancellation would be reported before the records that preserve a tagged task's cleanup.
-    with shield(context) if context.has_tags and context.cancelled and is_in_cancelled_scope() else nullcontext():
+    # On trio, the cancellation would be reported before the records that preserve the task's cleanup.
+    must_flush = context.cancelled and (context.has_tags or step_log.has_refused_cleanup)
+    with shield(context) if must_flush and is_in_cancelled_scope() else nullcontext():
         await step_log.writer.await_until(step_log.writer.is_flushed)
     return _final_outcome(step_log, outcome)
 
@@ -184,7 +185,7 @@ def _record_end(context: DurableContext, step_log: StepLog, outcome: AttemptOutc
             # Such a history has no record that lists what to retry. A step whose latest record is a try runs again.
             for key, name in step_log.errors.rejected_results.items():
                 step_log.append(step_record.encode_try(key, name, 0), continues=False, tries=0)
-    if step_log.has_refused_cleanup and context.cancelled and not step_log.writer.next_unsent_number:
+    if step_log.has_refused_cleanup and not step_log.writer.next_unsent_number:
         step_log.append(step_record.EMPTY_ROW, continues=False)  # The broker ignores the cleanup of an empty history.
     if context.has_tags and not has_succeeded and _leaves_cleanup_undone(step_log):
         step_log.write_notes()  # The broker recognizes only the exact rows.

@@ -265,3 +265,20 @@ def test_block_is_not_lost_if_the_task_is_cancelled_before_its_first_step(broker
         assert (causes(broker), shop.log) == ({"order": "failed_cleanup"}, [])
     else:
         assert (broker.client.erase("acme").purged, shop.log) == (1, ["refund"])
+
+
+@pytest.mark.parametrize("runtime", ["asyncio", "trio"])
+def test_block_of_a_task_without_tags_runs_if_it_is_cancelled_before_its_first_step(broker, runtime):
+    shop = Shop(runtime)
+
+    @shop.app.durable_task(name="order")
+    async def order() -> None:
+        try:
+            await (asyncio if runtime == "asyncio" else trio).Event().wait()
+        finally:
+            await shop.arefund()
+
+    broker.run(shop.app)
+    handle = order.submit()
+    broker.advance(1)
+    assert (handle.cancel(wait=600), shop.log) == ("cancelled", ["refund"])
