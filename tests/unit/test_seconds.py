@@ -2,6 +2,7 @@
 
 import inspect
 import socket
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from functools import partial
@@ -38,7 +39,7 @@ CREATED_BY_TQ = (TqError, tq.Context)
 
 
 def durations_of(subject: Any) -> list[str]:
-    return [name for name, hint in subject.__annotations__.items() if "Seconds" in str(hint)]
+    return [name for name, hint in get_annotations(subject, format=Format.STRING).items() if "Seconds" in str(hint)]
 
 
 def public_signatures() -> Iterator[Any]:
@@ -62,7 +63,7 @@ def test_no_public_duration_is_declared_as_only_a_float() -> None:
     only_floats = {
         f"{subject.__qualname__}({name})"
         for subject in public_signatures()
-        for name, hint in subject.__annotations__.items()
+        for name, hint in get_annotations(subject, format=Format.STRING).items()
         if "float" in str(hint) and name not in {"return", *NOT_DURATIONS}
     }
     assert not only_floats

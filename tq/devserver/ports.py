@@ -33,20 +33,22 @@ class PortReservations:
 
     def choose(self, preferred: int | None = None) -> int:
         """Reserve and return the ``preferred`` port if it is free, or else a random one. Raises ``ConfigError``."""
-        if preferred is not None and self._reserve(preferred):
-            return preferred
         random = RealRandom()
-        for _ in range(TRIES_MAX):
-            if self._reserve(port := PORTS[random.below(len(PORTS))]):
+        for number in range(TRIES_MAX):
+            with socket.socket() as probe:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                try:
+                    probe.bind((HOST, preferred if preferred and not number else PORTS[random.below(len(PORTS))]))
+                except OSError:
+                    continue
+                port: int = probe.getsockname()[1]
+            if self._reserve(port):
                 return port
         raise ConfigError(f"cannot find a free port on {HOST}. Choose an address with `--listen HOST:PORT`.")
 
     def _reserve(self, port: int) -> bool:
         holder = socket.socket()
         try:
-            with socket.socket() as probe:
-                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                probe.bind((HOST, port))
             holder.bind((RESERVATION_HOST, port))
         except OSError as error:
             holder.close()

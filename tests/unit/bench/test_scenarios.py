@@ -49,7 +49,7 @@ def test_failover_is_measured_with_both_profiles(monkeypatch: pytest.MonkeyPatch
         requests.append((nodes, kills))
         yield from times[profile]
 
-    monkeypatch.setattr(scenarios.failover, "measure_failovers_ms", pauses_ms)
+    monkeypatch.setattr(scenarios, "measure_failovers_ms", pauses_ms)
     lines = list(SCENARIOS["S7"](attrs.evolve(FULL, nodes=3)))
     assert [line.value for line in lines] == [900, 2_100, 200, 300]
     assert lines[0].note == "800 900 2100"
