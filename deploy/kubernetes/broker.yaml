@@ -125,7 +125,7 @@ data:
     It keeps no state. It is not part of the tq package, so that it also runs in an older image after a downgrade.
     """
 
-    from __future__ import annotations  # noqa: TID253 - An older image has an older Python.
+    from __future__ import annotations
 
     import http.client
     import json

@@ -8,7 +8,7 @@ This program only evicts pods, so the API server checks the budget each time, ev
 It keeps no state. It is not part of the tq package, so that it also runs in an older image after a downgrade.
 """
 
-from __future__ import annotations  # noqa: TID253 - An older image has an older Python.
+from __future__ import annotations
 
 import http.client
 import json
