@@ -164,7 +164,7 @@ bench-sweep: $(INSTALLED)  ## compare each feature's cost with the previous rele
 bench-docs: $(INSTALLED)  ## measure tq, and update the performance page and the README [PART=capacity or steady] [ROUNDS=5]
 	$(BIN)/python -m tests.tools.performance $(PART) $(if $(ROUNDS),--rounds $(ROUNDS))
 
-bench-peers:  ## compare tq with other systems and update the performance page [PART=tasks, backlog, loopback, startup or embedded; see docs/internals/benchmarks.md for others] [ROUNDS=5]; needs redis-server, rabbitmq-server
+bench-peers:  ## compare tq with other systems and update the performance page [PART=tasks, backlog, loopback or startup; see docs/internals/benchmarks.md for others] [ROUNDS=5]; needs redis-server, rabbitmq-server
 	@$(MAKE) --no-print-directory install VENV=$(PEERS) PYTHON="$$($(PYTHON) tests/tools/peers/python.py)"
 	$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement tests/tools/peers/requirements.txt
 	$(if $(filter asyncio,$(PART)),$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --no-warn-conflicts --upgrade --target $(PEERS)/asyncio --requirement tests/tools/peers/coroutines/requirements.txt)

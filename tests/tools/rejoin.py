@@ -15,12 +15,11 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from pathlib import Path
 from typing import NamedTuple
 
 from tests.tools.peers.rounds import format_heading, format_row
 from tq import Client, TaskSpec
-from tq.bench import host_info, report
+from tq.bench import host_info
 from tq.bench.tasks import NOOP, UNHANDLED
 from tq.bench.testbed import BenchCluster
 from tq.devserver.processes import Broker, ProcessFailed, interrupt_on_sigterm
@@ -101,7 +100,6 @@ def main() -> int:
     parser.add_argument("--payload", type=int, default=10_000, help="bytes per stored task (default: 10000)")
     parser.add_argument("--rate", type=int, default=1_000, help="tasks per second of load (default: 1000)")
     parser.add_argument("--interval", type=float, default=60.0, help="seconds between leader changes (default: 60)")
-    parser.add_argument("--output", type=Path, help="write the table between its markers in this Markdown file")
     options = parser.parse_args()
     interrupt_on_sigterm()
     with BenchCluster(3) as cluster, Client(cluster.addresses, timeout=CLIENT_TIMEOUT_S) as client:
@@ -136,10 +134,6 @@ def main() -> int:
     table = [*format_heading(["Measurement", "Result"]), *(format_row(list(row)) for row in rows.items())]
     text = "\n".join([*table, "", f"{hardware} · {disk}", software])
     print(text)
-    if options.output is not None:
-        report.write_between(
-            options.output, text, "<!-- rejoin: begin (written by tests.tools.rejoin) -->", "<!-- rejoin: end -->"
-        )
     return int(result.snapshots != 1 or pause_s > min(frozen_s))
 
 

@@ -14,7 +14,6 @@ PUBLISHED = {
     "backlog": "backlog on three nodes",
     "loopback": "clusters on loopback",
     "startup": "startup",
-    "embedded": "embedded peers",
 }
 """The name of each published comparison's markers on the performance page."""
 SILENT_SECONDS_MAX = 30.0
