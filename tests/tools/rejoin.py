@@ -1,6 +1,6 @@
 """Measures how long a wiped node takes to rejoin a three-node cluster, under load and with leader changes.
 
-Run it as ``python -m tests.tools.rejoin --output docs/operations/sizing.md``. It needs about five times the store's
+Run it as ``python -m tests.tools.rejoin``. It needs about five times the store's
 size in the temporary directory, and deletes its data afterwards. It exits with 1 if the node needs a second snapshot,
 or if a submission takes longer than after the failure of a leader's machine.
 """
