@@ -82,9 +82,9 @@ def _inherit(spec: TaskSpec, caller_owner: str | None, *, is_cleanup: bool, is_s
             marks += [SHARED_TAG] * is_shared
         elif not spec.promise:  # A promise that a batch completes has the owner of the task that requests it.
             raise InvalidRequest(
-                f"cannot submit {spec.type} without an owner, because the items of the running batch have different "
-                "owners, and an erasure would miss the new task. Set `owner` in this call or in the task's "
-                "declaration, or `owner=None` if the task belongs to nobody"
+                f"cannot choose an owner for {spec.type}, because the items of the running batch have different "
+                "owners. Set `owner` in this call or in the task's declaration, so that an erasure finds the new task. "
+                "Use `owner=None` for a task without an owner"
             )
     if tags or isinstance(owner, str):
         tags += [mark for mark in marks if mark not in tags]
