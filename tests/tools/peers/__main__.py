@@ -11,7 +11,7 @@ import shutil
 import sys
 from itertools import chain
 
-from tests.tools.peers import calls, clusters, many_inputs, startup, tasks
+from tests.tools.peers import clusters, many_inputs, startup, tasks
 from tests.tools.peers.backlog import measure as backlog
 from tests.tools.peers.common import PERFORMANCE_PAGE, PUBLISHED, ROOT
 from tests.tools.peers.coroutines import measure as coroutines
@@ -33,7 +33,6 @@ PARTS = {
     "steps": (measure.table, (str(restate.PROGRAM),)),
     "embedded": (embedded.table, ()),
     "map": (many_inputs.table, ()),
-    "calls": (calls.table, ()),
     "startup": (startup.table, ()),
 }
 """Each part's function, and the programs that it needs."""
