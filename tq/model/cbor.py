@@ -85,17 +85,6 @@ def loads_shaped(data: bytes) -> Any:
     return _read(_readers, CBOR_DEPTH_MAX, data)
 
 
-def loads_joined(encoded: Sequence[bytes]) -> list[Any]:
-    """Decode several CBOR values by reading them as one array, which is three times faster than one by one.
-
-    Unsupported types are not rejected, so the caller must check the exact type of every item that it uses. The caller
-    must also verify that each item is exactly one value, because an incomplete item would consume bytes of the next
-    one.
-    """
-    values: list[Any] = _read(_readers, CBOR_DEPTH_MAX, array_header(len(encoded)) + b"".join(encoded))
-    return values
-
-
 def loads_entry(data: bytes) -> Any:
     """Decode the CBOR value of a Raft log entry. The caller must check the exact type of every item that it uses.
 

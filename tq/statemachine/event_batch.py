@@ -7,7 +7,7 @@ took 5% of a broker's time.
 
 from collections.abc import Iterator, Sequence
 from itertools import repeat
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 EventRow = tuple[int, bytes, int, int, int, object]
 """One event as ``(kind, id, queue number, type number, fence, extra)``. See ``results.ApplyResult``."""
@@ -27,25 +27,21 @@ class EventRun(NamedTuple):
 class EventBatch:
     """A sequence of events in which consecutive similar events are stored together as one run."""
 
-    __slots__ = ("_open_fences", "_open_ids", "_open_run", "runs")
+    __slots__ = ("_open_run", "runs")
 
     def __init__(self) -> None:
         self.runs: list[EventRun] = []
-        # The latest run that `add` has started, and its lists. It grows for as long as it is the last run.
-        self._open_run: EventRun | None = None
-        self._open_ids: list[bytes] = []
-        self._open_fences: list[int] = []
+        self._open_run: Any = None  # The latest run of `add`, whose lists grow for as long as it is the last run.
 
     def add(self, kind: int, id: bytes, queue: int, type_: int, fence: int, extra: object = None) -> None:
         """Add one event about task ``id``, with its fencing token and an optional detail that depends on ``kind``."""
         run = self._open_run
         if run is not None and run is self.runs[-1] and run.extra is extra and run[:3] == (kind, queue, type_):
-            self._open_ids.append(id)
-            self._open_fences.append(fence)
-            return
-        self._open_ids, self._open_fences = [id], [fence]
-        self._open_run = EventRun(kind, queue, type_, extra, self._open_ids, self._open_fences)
-        self.runs.append(self._open_run)
+            run.ids.append(id)
+            run.fences.append(fence)
+        else:
+            self._open_run = EventRun(kind, queue, type_, extra, [id], [fence])
+            self.runs.append(self._open_run)
 
     def add_many(self, kind: int, ids: Sequence[bytes], queue: int, type_: int) -> None:
         """Add one event per ID, with no fence and no extra data."""

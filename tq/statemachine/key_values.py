@@ -64,7 +64,7 @@ def _apply_update(ctx: ApplyContext, action: int, key: str, body: Any, ttl_ms: i
     if rank and existing is not None and existing[RANK_INDEX:] > list(rank):
         return KEY_VALUE_UNCHANGED
     # The broker uses this list to wake the clients that are waiting for the key to change.
-    ctx.values_changed.append(key)
+    ctx.result.values_changed.append(key)
     match action:
         case KeyValueAction.SET:
             _write(ctx, key_hash, existing, until_ms, body, *rank)
@@ -140,9 +140,9 @@ def _write(ctx: ApplyContext, key_hash: bytes, existing: Row | None, until_ms: i
     """Store an entry and its expiry row in place of ``existing``. ``value`` may be followed by a rank."""
     if existing is not None:
         ctx.txn.delete(Table.KEYS, keys.key_value_expiry(existing[0], key_hash))
-        ctx.key_value_byte_ms -= _measure_byte_ms(ctx, existing)
+        ctx.result.key_value_byte_ms -= _measure_byte_ms(ctx, existing)
     row = [until_ms, ctx.index, *value]
-    ctx.key_value_byte_ms += _measure_byte_ms(ctx, row)
+    ctx.result.key_value_byte_ms += _measure_byte_ms(ctx, row)
     ctx.txn.put(Table.KEYS, keys.KEY_VALUES + key_hash, cbor.dumps(row))
     ctx.txn.put(Table.KEYS, keys.key_value_expiry(until_ms, key_hash), b"")
 
@@ -151,7 +151,7 @@ def _remove(ctx: ApplyContext, key_hash: bytes, existing: Row) -> None:
     """Delete a key's row (``existing``), and its entry in the index of expiry times. A row starts with that time."""
     ctx.txn.delete(Table.KEYS, keys.KEY_VALUES + key_hash)
     ctx.txn.delete(Table.KEYS, keys.key_value_expiry(existing[0], key_hash))
-    ctx.key_value_byte_ms -= _measure_byte_ms(ctx, existing)
+    ctx.result.key_value_byte_ms -= _measure_byte_ms(ctx, existing)
 
 
 def _measure_byte_ms(ctx: ApplyContext, row: Row) -> int:

@@ -60,9 +60,9 @@ class ClaimedTask(NamedTuple):
         return cls(*row[: len(cls._fields)])
 
 
-@attrs.define  # A frozen class takes three times as long to create.
+@attrs.define(init=False)  # The generated method would call a factory for each field.
 class ApplyResult:
-    """The responses and effects of one log entry.
+    """The responses and effects of one log entry, to which its commands add.
 
     Attributes:
         responses: One per command. A command that is rejected as a whole has a ``TqError``.
@@ -92,13 +92,32 @@ class ApplyResult:
     cancels: list[tuple[bytes, int, bytes, int]]
     sessions_opened: list[bytes]
     sessions_ended: list[bytes]
-    api_keys_changed: Sequence[str] = ()
-    values_changed: Sequence[str] = ()
-    changed_limits: Sequence[bytes] = ()
-    tasks_with_new_values: Sequence[bytes] = ()
-    prefetched_limits: dict[bytes, set[bytes]] = attrs.Factory(dict)
-    recalled_limits: Sequence[bytes] = ()
-    key_value_byte_ms: int = 0
+    api_keys_changed: list[str]
+    values_changed: list[str]
+    changed_limits: list[bytes]
+    tasks_with_new_values: list[bytes]
+    prefetched_limits: dict[bytes, set[bytes]]
+    recalled_limits: list[bytes]
+    key_value_byte_ms: int
+
+    def __init__(self, index: int, time_ms: int, events: EventBatch) -> None:
+        self.index = index
+        self.time_ms = time_ms
+        self.responses = []
+        self.events = events
+        self.ready = {}
+        self.grant_runs = []
+        self.released = []
+        self.cancels = []
+        self.sessions_opened = []
+        self.sessions_ended = []
+        self.api_keys_changed = []
+        self.values_changed = []
+        self.changed_limits = []
+        self.tasks_with_new_values = []
+        self.prefetched_limits = {}
+        self.recalled_limits = []
+        self.key_value_byte_ms = 0
 
     @property
     def granted(self) -> list[tuple[bytes, int, bytes]]:

@@ -162,7 +162,7 @@ class BufferedTxn:
         return self._inner.count(table)
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
-        if not 0 < len(key) <= KEY_BYTES_MAX:
+        if not key or len(key) > KEY_BYTES_MAX:
             raise BadKey(table, key)
         if table is _KEYS:
             self._add_sorted(key)
@@ -172,14 +172,17 @@ class BufferedTxn:
             self.flush()
 
     def put_many(self, table: Table, pairs: Iterable[Pair]) -> None:
-        written, size = self._written[table], 0
-        for key, value in list(pairs):  # A generator must not see the rows that it has already yielded.
+        rows = list(pairs)  # A generator must not see the rows that it has already yielded.
+        if table is _KEYS and self._sorted_keys is not None:
+            for key, value in rows:
+                self.put(table, key, value)
+            return
+        written, size = self._written[table], len(rows) * ROW_OVERHEAD_BYTES
+        for key, value in rows:
             if not key or len(key) > KEY_BYTES_MAX:
                 raise BadKey(table, key)
-            if table is _KEYS:
-                self._add_sorted(key)
             written[key] = value
-            size += len(value) + ROW_OVERHEAD_BYTES
+            size += len(value)
         self.dirty_bytes += size
         if self.dirty_bytes > self._flush_at_bytes:
             self.flush()

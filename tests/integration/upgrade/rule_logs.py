@@ -31,7 +31,7 @@ def collect(pytest_arguments: list[str]) -> list[Log]:
     apply = StateMachine.apply
 
     def apply_and_keep(machine: StateMachine, index: int, data: bytes) -> ApplyResult:
-        _settings, entries = logs.setdefault(machine._txn, (attrs.astuple(machine.settings)[:6], []))
+        _settings, entries = logs.setdefault(machine._ctx.txn, (attrs.astuple(machine.settings)[:6], []))
         if not entries or (len(entries) < _ENTRIES_MAX and entries[-1][0] < index):
             entries.append((index, bytes(data)))
         return apply(machine, index, data)

@@ -92,7 +92,7 @@ def _repeat_effects(patch: pytest.MonkeyPatch) -> None:
                 time_ms = self.machine.time_ms
                 again = EventBatch()
                 again.add(0, b"again".ljust(16), 0, 0, 0)
-                self._on_applied(entry, ApplyResult(entry.index, time_ms, [], again, {}, [], [], [], [], []))
+                self._on_applied(entry, ApplyResult(entry.index, time_ms, again))
 
     patch.setattr(Applier, "_grow_and_replay", loud)
 

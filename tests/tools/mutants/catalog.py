@@ -19,8 +19,8 @@ MIXED_RESULTS = Mutant(
     (
         Change(
             "tq/statemachine/attempts/report.py",
-            "result_rows.append((id, result_prefix + dumps_bytes(result)))",
-            "result_rows.append((id, result_rows[0][1] if result_rows else result_prefix + dumps_bytes(result)))",
+            "result_rows.append((id, _encode_result_prefix(content_type) + cbor.dumps_bytes(result)))",
+            "result_rows.append((id, result_rows[0][1] if result_rows else cbor.dumps(body)))",
         ),
     ),
 )

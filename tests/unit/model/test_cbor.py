@@ -246,22 +246,6 @@ def test_random_values_round_trip_without_trailing_data(value: Any, tail: bytes)
             read(raw + tail)
 
 
-@given(st.lists(st.binary(max_size=12), max_size=4))
-def test_loads_joined_equals_decoding_one_array(payloads: list[bytes]) -> None:
-    try:
-        expected = cbor.loads_shaped(cbor.array_header(len(payloads)) + b"".join(payloads))
-    except ValueError:
-        with pytest.raises(ValueError, match="CBOR"):
-            cbor.loads_joined(payloads)
-    else:
-        assert repr(cbor.loads_joined(payloads)) == repr(expected)  # NaN is not equal to itself
-
-
-def test_loads_joined_returns_each_value() -> None:
-    values: list[object] = [[1, b"x"], "text", {"a": [None]}]
-    assert cbor.loads_joined([cbor.dumps(value) for value in values]) == values
-
-
 def test_fast_encoders_match_the_library() -> None:
     for size in [*range(300), 65_535, 65_536]:
         data = b"x" * size

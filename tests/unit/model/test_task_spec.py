@@ -3,7 +3,6 @@
 import itertools
 import os
 import struct
-from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -25,7 +24,6 @@ from tq.model.task_spec import (
     options_of,
     parse,
     parse_each,
-    parse_plain,
 )
 
 EXAMPLES_MAX = 20_000 if os.environ.get("TQ_LONG") else 300
@@ -275,22 +273,6 @@ def test_name_validation_ignores_the_unicode_version() -> None:
 # ---- Batches -----------------------------------------------------------------------------------------
 
 
-def is_only_json(raw: bytes, task: Spec) -> bool:
-    return raw.endswith(JSON_OPTIONS) and task == Spec(*task[:5], content_type=JSON)
-
-
-def expected_plain(raws: list[bytes]) -> Any:
-    """Return the result that ``parse_plain`` must have, derived from ``parse``."""
-    try:
-        tasks = [parse(raw) for raw in raws]
-    except InvalidRequest, PayloadTooLarge, Unsupported:
-        return None
-    for raw, task in zip(raws, tasks, strict=True):
-        if raw[:1] not in (b"\x83", b"\x84", b"\x85") and not is_only_json(raw, task):
-            return None
-    return [task.id for task in tasks], [(task.type, task.queue, task.priority) for task in tasks]
-
-
 bare = st.one_of(
     st.tuples(st.binary(min_size=15, max_size=17), st.text(max_size=3), st.binary(max_size=30)),
     st.tuples(st.just(bytes(16)), st.sampled_from(["a", " a", "", "b" * 129]), st.just(b""), st.text(max_size=3)),
@@ -318,7 +300,6 @@ json_only = st.builds(
 @settings(max_examples=300)
 @given(st.lists(st.one_of(bare, st.just(encode(Spec(bytes(16), "t", b"p"))), json_only), min_size=1, max_size=4))
 def test_batch_parsing_agrees_with_parse(raws: list[bytes]) -> None:
-    assert parse_plain(raws) == expected_plain(raws)
     assert [parse_outcome(raw) for raw in raws] == [
         (type(actual), actual.message) if isinstance(actual, TqError) else actual for actual in parse_each(raws)
     ]
@@ -344,39 +325,10 @@ def test_parse_each_accepts_an_empty_batch() -> None:
     assert parse_each([]) == []
 
 
-@settings(max_examples=300)
-@given(
-    st.lists(st.integers(0, 2), min_size=2, max_size=4),
-    st.lists(st.tuples(st.integers(0, 200), st.integers(0, 200)), max_size=3),
-)
-def test_parse_plain_checks_task_boundaries(sizes: list[int], cuts: list[tuple[int, int]]) -> None:
-    """The same bytes are not valid tasks if they are split at other offsets."""
-    raws = [encode(Spec(bytes([n]) * 16, "t", b"p" * size * 30)) for n, size in enumerate(sizes)]
-    complete = b"".join(raws)
-    places = sorted({0, len(complete), *(cut % len(complete) for cut, _ in cuts), *(len(raws[0]) for _ in cuts)})
-    pieces = [complete[a:b] for a, b in pairwise(places)]
-    assert parse_plain(pieces) == expected_plain(pieces)
-
-
-def test_parse_plain_rejects_a_task_that_overlaps_the_next() -> None:
-    """The first task's payload extends into the second task, and their concatenation is well-formed."""
-    second = encode(Spec(bytes(16), "t", b"payload"))
-    first = b"\x83" + cbor.dumps(bytes(16)) + cbor.dumps("t") + bytes((0x58, len(second) + 1)) + b"x"
-    assert cbor.loads_shaped(first + second)[2] == b"x" + second
-    assert parse_plain([first, second]) is None
-    assert parse_plain([first + second]) is not None
-
-
-def test_parse_plain_declines_longer_encodings() -> None:
+def test_longer_encodings_are_parsed() -> None:
     raw = b"\x83" + cbor.dumps(bytes(16)) + cbor.dumps("t") + b"\x58\x01p"
     assert parse(raw).payload == b"p"
-    assert parse_plain([raw]) is None
     assert parse_each([raw]) == [parse(raw)]
-
-
-def test_parse_plain_declines_an_oversized_payload() -> None:
-    raw = cbor.dumps([bytes(16), "t", bytes(limits.PAYLOAD_BYTES_MAX + 1)])
-    assert parse_plain([raw]) is None
 
 
 # ---- Fast paths --------------------------------------------------------------------------------------
@@ -394,7 +346,6 @@ def test_json_fast_path_agrees_with_the_general_path(size: int) -> None:
     assert raw.endswith(JSON_OPTIONS)
     assert parse(raw) == Spec(bytes(16), "t", payload, "q", 7, JSON)
     assert options_of(raw) == {Option.CONTENT_TYPE}
-    assert (parse_plain([raw]) is not None) == (len(raw) <= SMALL_BYTES_MAX)
     assert encode(parse(raw)) == raw
 
 
@@ -403,8 +354,6 @@ def test_option_that_ends_like_json_is_parsed_correctly() -> None:
     raw = raw_of(b"p", {11: {"h": header}})
     assert raw.endswith(JSON_OPTIONS)
     assert parse(raw).headers == (("h", header),)
-    assert parse_plain([raw]) is None
-    assert parse_plain([raw, raw_of(b"", {1: JSON})]) is None
 
 
 @pytest.mark.parametrize(
@@ -421,7 +370,6 @@ def test_option_that_ends_like_json_is_parsed_correctly() -> None:
 def test_malformed_spec_that_ends_like_json_is_rejected(raw: bytes) -> None:
     with pytest.raises(InvalidRequest):
         parse(raw)
-    assert parse_plain([raw]) is None
 
 
 def test_option_cache_distinguishes_different_bytes() -> None:

@@ -54,16 +54,16 @@ def test_restarted_machine_restores_its_indexes() -> None:
     d.restart()
     new = d.machine
     assert new.ready_counts == old.ready_counts == {(0, 1): 1, (1, 0): 2, (1, 1): 2}
-    assert new._ready_index.lanes_by_queue == old._ready_index.lanes_by_queue
-    assert new._counts._values == old._counts._values
+    assert new._ctx.ready_index.lanes_by_queue == old._ctx.ready_index.lanes_by_queue
+    assert new._ctx.counts._values == old._ctx.counts._values
     assert [
         (s.id, s.name, s.types, s.queues, s.held_count, s.seq, s.first_fence, s.grant_count, s.header_suffix)
-        for s in new._sessions.values()
+        for s in new._ctx.sessions.values()
     ] == [
         (s.id, s.name, s.types, s.queues, s.held_count, s.seq, s.first_fence, s.grant_count, s.header_suffix)
-        for s in old._sessions.values()
+        for s in old._ctx.sessions.values()
     ]
-    assert (new._queues.numbers, new._types.names) == (old._queues.numbers, old._types.names)
+    assert (new._ctx.queues.numbers, new._ctx.types.names) == (old._ctx.queues.numbers, old._ctx.types.names)
     assert [new.queue_name(1), new.type_name(0)] == ["other", "x"]
     assert [new.queue_number("other"), new.lane_number("none")] == [1, None]
 

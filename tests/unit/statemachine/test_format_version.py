@@ -12,7 +12,7 @@ from tq.model import cbor, task_spec
 from tq.statemachine import commands as c
 from tq.statemachine import format_version
 from tq.statemachine.apply import StateMachine, encode_entry
-from tq.statemachine.decode import encode
+from tq.statemachine.decode import to_array
 from tq.statemachine.log_formats import FORMAT, OLDEST_LIVE
 from tq.statemachine.replay_only import DURABLE_FORMAT, SCHEDULED_OPTIONS_FORMAT
 from tq.statemachine.views.filters import Filter
@@ -35,7 +35,7 @@ def test_new_entry_has_at_least_the_oldest_live_format() -> None:
 
 def test_command_of_a_later_format_raises_its_entry_even_if_it_is_audited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(c.QueueSet, "SINCE", FORMAT + 1)
-    for command in (QUEUE_SET, c.Audited("ana", "here", cbor.loads(encode(QUEUE_SET)))):
+    for command in (QUEUE_SET, c.Audited("ana", "here", to_array(QUEUE_SET))):
         assert format_in(encode_entry(1, [c.Claim(SESSION, 1, [], 1), command])) == FORMAT + 1
 
 
@@ -44,7 +44,7 @@ def test_old_format_rejects_new_commands() -> None:
     d = Driver(format_=None)
     before = d.digest()
     d.index += 1
-    (response,) = d.machine.apply(d.index, cbor.dumps([1, d.now_ms, [cbor.loads(encode(QUEUE_SET))]])).responses
+    (response,) = d.machine.apply(d.index, cbor.dumps([1, d.now_ms, [to_array(QUEUE_SET)]])).responses
     assert isinstance(response, Unsupported)
     assert d.digest() == before
 
@@ -53,7 +53,7 @@ def test_old_format_rejects_long_filters() -> None:
     d = Driver(format_=None)
     long = c.JobStart(b"operation-------", 1, Filter(worker="w").to_command())
     d.index += 1
-    (response,) = d.machine.apply(d.index, cbor.dumps([1, d.now_ms, [encode(long)]])).responses
+    (response,) = d.machine.apply(d.index, cbor.dumps([1, d.now_ms, [cbor.dumps(to_array(long))]])).responses
     assert isinstance(response, InvalidRequest)
     assert d.txn.count(Table.JOBS) == 0
     assert isinstance(d.execute(long), list)

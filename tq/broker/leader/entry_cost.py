@@ -53,8 +53,6 @@ class EntryBudget:
 def estimate_weight(specs: list[bytes]) -> int:
     """Return the operations per task of a submission, from a sample of its tasks."""
     sample = [specs[len(specs) * (2 * number + 1) // (2 * SAMPLES)] for number in range(SAMPLES)]
-    if task_spec.parse_plain(sample) is not None:
-        return 1
     return 1 + round(sum(map(_count_extra_operations, task_spec.parse_valid(sample).values())) / SAMPLES)
 
 

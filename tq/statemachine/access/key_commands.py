@@ -116,7 +116,7 @@ def rotate_key(ctx: ApplyContext, command: KeyRotate) -> dict[str, Any] | TqErro
         key = attrs.evolve(key, secrets=(secret, previous) if command.keep_ms else (secret,))
         ctx.keyring.put(ctx.txn, key)
         # This makes the broker close the connections whose secret is no longer valid.
-        ctx.api_keys_changed.append(key.id)
+        ctx.result.api_keys_changed.append(key.id)
     return key.to_view()
 
 
@@ -135,7 +135,7 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
     )
     ctx.keyring.put(ctx.txn, attrs.evolve(key, secrets=secrets))
     # This makes the broker close the connections that authenticated with the expired secret.
-    ctx.api_keys_changed.append(key.id)
+    ctx.result.api_keys_changed.append(key.id)
 
 
 def _deactivate(ctx: ApplyContext, key: ApiKey, *, is_revoked: bool) -> ApiKey:
@@ -143,7 +143,7 @@ def _deactivate(ctx: ApplyContext, key: ApiKey, *, is_revoked: bool) -> ApiKey:
     key = attrs.evolve(key, ended_ms=ctx.time_ms, is_revoked=is_revoked)
     ctx.keyring.put(ctx.txn, key)
     # This makes the broker close the key's connections and worker sessions.
-    ctx.api_keys_changed.append(key.id)
+    ctx.result.api_keys_changed.append(key.id)
     return key
 
 

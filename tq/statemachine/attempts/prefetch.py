@@ -56,7 +56,7 @@ def admit(ctx: ApplyContext, session: Session, named: NamedLimits) -> bool:
         if not charges.load(ctx, name, key).allows_prefetch(ctx.time_ms, cost):
             return False
     named.is_prefetched = True
-    ids = ctx.prefetched_limits.setdefault(session.id, set())
+    ids = ctx.result.prefetched_limits.setdefault(session.id, set())
     for name, key, _cost in named.charged:
         ids.add(limit_id(name))
         if key is not None:
@@ -68,7 +68,7 @@ def recall_closed(ctx: ApplyContext) -> None:
     """Report the limits that this entry leaves closed, whether by a pause, a corrected cost or other starts."""
     for limit in ctx.key_limits.values():
         if isinstance(limit, NamedLimit) and not limit.is_open(ctx.time_ms):
-            ctx.recalled_limits.append(limit.id)
+            ctx.result.recalled_limits.append(limit.id)
 
 
 # ---- Time limits ----

@@ -71,7 +71,7 @@ def write(ctx: ApplyContext, task: t.Task, value: ValueWrite) -> ReportStatus:
     if not task.flags & t.HAS_EXTENDED_OPTIONS:
         task.flags |= t.HAS_EXTENDED_OPTIONS
         ctx.txn.put(Table.TASKS, task.id, task.pack())
-    ctx.tasks_with_new_values.append(task.id)
+    ctx.result.tasks_with_new_values.append(task.id)
     return _APPLIED
 
 

@@ -7,6 +7,7 @@
   few of the tasks that older releases stored without one, in the order of their IDs.
 """
 
+from collections.abc import Collection
 from typing import Final
 
 from tq import limits
@@ -34,7 +35,7 @@ def is_keyed_task(ctx: ApplyContext, task: Task) -> bool:
     return task.id.startswith(PROMISE_ID_PREFIX) and is_keyed(ctx.load_spec(task.id))
 
 
-def has_prefix(ids: list[bytes]) -> bool:
+def has_prefix(ids: Collection[bytes]) -> bool:
     """Return whether any of these IDs has the prefix of promises with a key. This is fast for time-ordered IDs."""
     return max(ids) > PROMISE_ID_PREFIX and any(id.startswith(PROMISE_ID_PREFIX) for id in ids)
 

@@ -119,7 +119,7 @@ def change(ctx: ApplyContext, command: LimitChange) -> TqError | None:
         limit.pay_off(limit.value, ctx.time_ms)
         limit.override = None if text is None else [str(command.kind), text]
         limit.use_definition(ctx.named_limits.definitions.get(without_key(limit.id)))
-        ctx.recalled_limits.append(limit.id)
+        ctx.result.recalled_limits.append(limit.id)
     elif text is not None:
         _set_override(ctx, _get_or_create(ctx, command.name, str(command.kind)), text)
     elif limit.id in ctx.named_limits.definitions:
@@ -249,7 +249,7 @@ def _count_version(ctx: ApplyContext, definition: Definition, text: str, count: 
 def _apply_value(ctx: ApplyContext, name: str) -> None:
     id = limit_id(name)
     charges.load(ctx, name).is_announced = False
-    ctx.recalled_limits.append(id)
+    ctx.result.recalled_limits.append(id)
     for limit in ctx.key_limits.values():
         if isinstance(limit, NamedLimit) and without_key(limit.id) == id:
             limit.use_definition(ctx.named_limits.definitions.get(id))

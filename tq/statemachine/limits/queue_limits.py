@@ -54,7 +54,7 @@ def refund_rate(ctx: ApplyContext, queue: int) -> None:
 def wake_claims(ctx: ApplyContext) -> None:
     """Wake the workers that wait for a queue whose concurrency or rate limit now allows more tasks to start.
 
-    Workers are woken by listing the queue's pending tasks in ``ctx.newly_ready``. A queue that is still blocked by its
+    Workers are woken by listing the queue's pending tasks in ``ctx.result.ready``. A queue that is still blocked by its
     rate limit gets a timer instead.
 
     This runs at the end of each log entry, for the queues whose task counts or limits changed. The queues are sorted so
@@ -71,22 +71,18 @@ def wake_claims(ctx: ApplyContext) -> None:
         # Capacity can have grown only if the limit changed, its timer fired, or fewer tasks are running than before.
         if capacity and (queue in ctx.changed_limit_queues or sum(map(ctx.counts.delta, running_keys(queue))) < 0):
             for lane in sorted(lanes):
-                ctx.newly_ready[queue, lane] = ctx.ready_index.counts_by_lane[queue, lane]
+                ctx.result.ready[queue, lane] = ctx.ready_index.counts_by_lane[queue, lane]
         settings = limited.get(queue)
         if not capacity and settings is not None and settings.rate is not None:
             _set_rate_timer(ctx, queue, settings)
 
 
-def count_claimable(ctx: ApplyContext) -> dict[tuple[int, int], int]:
-    """Count the tasks that this log entry made claimable, by queue and lane, capped at each queue's capacity."""
-    queue_settings = ctx.queue_settings
-    if not queue_settings.paused and not queue_settings.limited:
-        return ctx.newly_ready
-    capacity = {queue: ctx.queue_limits.capacity(queue, ctx.time_ms) for queue, _ in ctx.newly_ready}
-    return {
-        (queue, lane): min(count, capacity[queue])
-        for (queue, lane), count in ctx.newly_ready.items()
-        if capacity[queue]
+def cap_ready_counts(ctx: ApplyContext) -> None:
+    """Cap the numbers of tasks that this log entry made claimable at the capacity of their queues."""
+    ready = ctx.result.ready
+    capacity = {queue: ctx.queue_limits.capacity(queue, ctx.time_ms) for queue, _ in ready}
+    ctx.result.ready = {
+        (queue, lane): min(count, capacity[queue]) for (queue, lane), count in ready.items() if capacity[queue]
     }
 
 

@@ -13,15 +13,15 @@ from tq.statemachine.limits.named_limit import HEAD_STARTS_MAX, NEVER, NamedLimi
 
 
 def finish_entry(ctx: ApplyContext) -> None:
-    """Put the open lanes that this entry has affected into ``ctx.newly_ready``, with the best lane first."""
+    """Put the open lanes that this entry has affected into ``ctx.result.ready``, with the best lane first."""
     lanes = ctx.named_limits.lanes
     # Tasks that became ready in a gated lane are claimable only if the lane is open.
-    candidates = {number for _queue, number in ctx.newly_ready if number & NEEDS_LIMITS}
+    candidates = {number for _queue, number in ctx.result.ready if number & NEEDS_LIMITS}
     if not (candidates or lanes.changed or ctx.key_limits):
         return
     gates = key_limits.gates(ctx)
     for number in candidates:
-        del ctx.newly_ready[lanes.by_number[number].queue, number]
+        del ctx.result.ready[lanes.by_number[number].queue, number]
     # A change to a lane can change the ranking at all its limits.
     for number in sorted(candidates | lanes.changed):
         lane = lanes.by_number[number]
@@ -32,7 +32,7 @@ def finish_entry(ctx: ApplyContext) -> None:
             candidates.update(_review(ctx, gates, limit))
     capacities = {lane: count for number in candidates if (count := gates.capacity(lane := lanes.by_number[number]))}
     for lane in sorted(capacities, key=lambda lane: _urgency(gates, lane)):
-        ctx.newly_ready[lane.queue, lane.number] = capacities[lane]
+        ctx.result.ready[lane.queue, lane.number] = capacities[lane]
     lanes.flush(ctx.txn)
 
 
@@ -40,7 +40,7 @@ def _review(ctx: ApplyContext, gates: Gates, limit: NamedLimit) -> list[int]:
     """Set a limit's timer if lanes or requests wait for it, and return the lanes that it may have opened."""
     now_ms = ctx.time_ms
     if limit.requests:
-        ctx.changed_limits.append(limit.id)
+        ctx.result.changed_limits.append(limit.id)
     if not limit.waiting or (limit.key is not None and not limit.requests):
         return []
     if limit.paused_until_ms > now_ms:

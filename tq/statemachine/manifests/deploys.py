@@ -39,6 +39,7 @@ def declare(ctx: ApplyContext, command: ManifestDeclare) -> TqError | None:
     if session.id in index.by_session:
         is_repeat = index.by_session[session.id].digest == digest
         return None if is_repeat else Conflict("the worker session already has another manifest. Open a new session")
+    ctx.submit_templates.clear()
     version = index.versions.get(digest)
     if version is None or not version.is_connected:
         try:
@@ -60,6 +61,7 @@ def on_session_end(ctx: ApplyContext, session: Session) -> None:
     version = ctx.manifests.by_session.pop(session.id, None)
     if version is None:
         return
+    ctx.submit_templates.clear()
     ctx.txn.delete(Table.KEYS, keys.manifest_of_session(session.id))
     version.queues -= Counter(session.queues)
     served = version.declared_queues.intersection(session.queues)

@@ -9,7 +9,7 @@ from tq.model import cbor
 from tq.model.declared_options import DEFAULT_QUEUE, DeclaredOptions
 from tq.model.manifest import TaskDeclaration
 from tq.model.named_limits import LimitUse
-from tq.model.task_spec import Kind, Spec, parse
+from tq.model.task_spec import Spec, parse
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.table_scan import scan
 from tq.store import keys
@@ -205,13 +205,10 @@ class ManifestIndex:
         except TqError:
             return spec
 
-    def are_complete(self, kinds: Iterable[Kind]) -> bool:
-        """Return whether tasks that set only their type, queue and priority omit no published option."""
-        for type_, queue, priority in dict.fromkeys(kinds):
-            version = self.find(type_, queue) if type_ in self.published else None
-            if version and type_ in version.options and not version.options[type_].is_complete(queue, priority):
-                return False
-        return True
+    def is_complete(self, type_: str, queue: str, priority: int) -> bool:
+        """Return whether a task that sets only its type, queue and priority omits no published option."""
+        version = self.find(type_, queue) if type_ in self.published else None
+        return not version or type_ not in version.options or version.options[type_].is_complete(queue, priority)
 
     def publishes_queues(self, session: bytes) -> bool:
         """Return whether a session's manifest chooses the queue of tasks that omit it."""

@@ -24,13 +24,10 @@ class TaskCounts:
     def add(self, key: bytes, delta: int) -> None:
         """Add to a counter. ``key`` comes from one of the ``keys.count_*`` functions."""
         previous = self._values.get(key, 0)
-        value = previous + delta
-        if value < 0:
+        if (value := previous + delta) < 0:
             raise AssertionError(f"count {key!r} fell below zero")
         self._values[key] = value
-        # An entry in `_previous` also marks the counter as needing to be saved.
-        if key not in self._previous:
-            self._previous[key] = previous
+        self._previous.setdefault(key, previous)  # This also marks the counter as needing to be saved.
 
     def value(self, key: bytes) -> int:
         return self._values.get(key, 0)
@@ -54,18 +51,17 @@ class TaskCounts:
 
     def flush(self, txn: Txn) -> None:
         """Save the counters that the current log entry has changed, and update the totals by state."""
-        if not self._previous:
-            return
         values = self._values
-        self._changed_keys.update(self._previous)
         for key, previous in self._previous.items():
-            value = values[key]
+            if not (value := values[key]):
+                del values[key]
+            if value == previous:
+                continue
             if key[keys.COUNT_KIND] == keys.STATE_COUNTS:
                 self.by_state[key[keys.COUNT_STATE_STATE]] += value - previous
             if value:
                 txn.put(Table.COUNTS, key, keys.pack_u64(value))
             else:
-                if previous:
-                    txn.delete(Table.COUNTS, key)
-                del values[key]
-        self._previous.clear()
+                txn.delete(Table.COUNTS, key)
+        self._changed_keys.update(self._previous)
+        self._previous = {}

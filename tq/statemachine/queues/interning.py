@@ -12,6 +12,7 @@ from typing import Final
 
 from tq import limits
 from tq.errors import InvalidRequest
+from tq.model import cbor
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
@@ -100,6 +101,12 @@ class NameTable:
         self._recently_deleted[number] = name
         if len(self._recently_deleted) > RECENTLY_DELETED_MAX:
             del self._recently_deleted[next(iter(self._recently_deleted))]
+
+
+def current_sweep(txn: ReadTxn) -> int:
+    """Return the number of the garbage collection of unused names that is in progress, or 0 if there is none."""
+    raw = txn.get(Table.META, keys.SWEEP)
+    return 0 if raw is None else int(cbor.loads(raw)[0])
 
 
 def name_limit_error(field: str, name: str) -> InvalidRequest:

@@ -23,7 +23,6 @@ from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.task import QUEUE_OFFSET, TYPE_OFFSET
 from tq.store import keys
 from tq.store.tables import Table
-from tq.store.txn import ReadTxn
 
 _TASKS, _QUEUES, _TYPES, _END = range(4)
 
@@ -45,6 +44,7 @@ def collect_names(ctx: ApplyContext, command: NamesForget) -> bool:
     txn = ctx.txn
     raw = txn.get(Table.META, keys.SWEEP)
     sweep = _Sweep(ctx.index) if raw is None else _Sweep(*cbor.loads(raw))
+    ctx.submit_templates.clear()
     # Tell the name tables about a new sweep, so that they also mark the names that new tasks use while it runs.
     for names in (ctx.queues, ctx.types):
         if names.sweep != sweep.number:
@@ -62,12 +62,6 @@ def collect_names(ctx: ApplyContext, command: NamesForget) -> bool:
     else:
         txn.put(Table.META, keys.SWEEP, cbor.dumps(list(attrs.astuple(sweep))))
     return is_over
-
-
-def current_sweep(txn: ReadTxn) -> int:
-    """Return the number of the garbage collection of unused names that is in progress, or 0 if there is none."""
-    raw = txn.get(Table.META, keys.SWEEP)
-    return 0 if raw is None else int(cbor.loads(raw)[0])
 
 
 def _mark_task_names(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:

@@ -82,7 +82,7 @@ def _wake_claims(ctx: ApplyContext, number: int) -> None:
     """Report the ready tasks of a resumed queue. The lanes are sorted so that all nodes produce the same order."""
     for lane in sorted(ctx.ready_index.lanes_by_queue.get(number, ())):
         queue_lane = (number, lane)
-        ctx.newly_ready[queue_lane] = ctx.ready_index.counts_by_lane[queue_lane]
+        ctx.result.ready[queue_lane] = ctx.ready_index.counts_by_lane[queue_lane]
 
 
 def _emit(ctx: ApplyContext, kind: EventKind, number: int, extra: object) -> None:

@@ -230,7 +230,7 @@ def _add_to_count(ctx: ApplyContext, delta: int) -> int:
     """Change the stored number of schedules, and return the new number."""
     count = keys.unpack_u64(ctx.txn.get(Table.KEYS, keys.CRONS)) + delta
     if delta:
-        ctx.crons_changed = True
+        ctx.cron_changes += 1
         ctx.txn.put(Table.KEYS, keys.CRONS, keys.pack_u64(count))
     return count
 

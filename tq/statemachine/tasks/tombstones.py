@@ -15,7 +15,7 @@ A tombstone does not keep its queue's name interned, because names are limited. 
 """
 
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
@@ -72,7 +72,7 @@ def find(txn: ReadTxn, id: bytes) -> Tombstone | None:
     return Tombstone(content, State(state), reason, queue)
 
 
-def contains_any(txn: ReadTxn, ids: Sequence[bytes]) -> bool:
+def contains_any(txn: ReadTxn, ids: Collection[bytes]) -> bool:
     """Return whether any of these IDs has a tombstone."""
     first = txn.first(Table.TOMBSTONES, min(ids), keys.TOMBSTONES_END) if ids else None
     if first is None:

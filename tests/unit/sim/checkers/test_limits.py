@@ -26,7 +26,7 @@ class Log:
         happened = EventBatch()
         for kind, id in events:
             happened.add(int(kind), id, 0, 0, 7)
-        applied = ApplyResult(self.index, time_ms, [], happened, {}, [], [], [], [], [])
+        applied = ApplyResult(self.index, time_ms, happened)
         self.promises.check_entry(applied, lambda id: Spec(id, "echo", b"")._replace(**self.limits), self.overruns)
 
 

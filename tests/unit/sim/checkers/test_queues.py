@@ -48,7 +48,7 @@ class Log:
         happened = EventBatch()
         for kind, id, queue, type_, fence, extra in events:
             happened.add(kind, id, queue, type_, fence, extra)
-        self.promises.check_entry(ApplyResult(index, 0, [], happened, {}, [], [], [], [], []), NAMES.__getitem__)
+        self.promises.check_entry(ApplyResult(index, 0, happened), NAMES.__getitem__)
 
 
 def created(*ids: bytes, queue: int = 0) -> list[Event]:

@@ -21,7 +21,7 @@ class Log:
         id = index.to_bytes(16, "big")
         events = EventBatch()
         events.add(int(EventKind.CREATED), id, 0, 0, 0)
-        applied = ApplyResult(index, time_ms + late_ms, [], events, {}, [], [], [], [], [])
+        applied = ApplyResult(index, time_ms + late_ms, events)
         self.promises.check_entry(applied, lambda id: encode(Spec(id, "work", b"", headers=headers)))
 
 

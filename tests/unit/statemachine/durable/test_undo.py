@@ -314,7 +314,7 @@ def test_deduplicated_undo_keeps_its_position(monkeypatch: pytest.MonkeyPatch, s
 def test_undo_submission_respects_read_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 1)
     d, fence = running(*range(10, 30))
-    txn = d.machine._txn = CountingTxn(d.txn)  # type: ignore[assignment]
+    txn = d.machine._ctx.txn = CountingTxn(d.txn)  # type: ignore[assignment]
     d.fail(id_of(1), fence, permanent=True)
     assert txn.reads < 150
     while queries.has_workflow_work(d.txn):

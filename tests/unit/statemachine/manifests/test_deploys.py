@@ -33,6 +33,18 @@ def timeout_of(d, **fields):
     return d.view(number)["timeout_ms"]
 
 
+def test_deploys_change_the_options_of_a_repeated_kind_of_submission():
+    d = Driver()
+    d.submit(1, queue="mail")
+    start(d, SESSION, declaration(timeout_ms=1))
+    d.submit(2, queue="mail")
+    start(d, OTHER, declaration())
+    d.submit(3, queue="mail")
+    d.execute(c.SessionClose(OTHER))
+    d.submit(4, queue="mail")
+    assert [d.view(number)["timeout_ms"] for number in (1, 2, 3, 4)] == [None, 1, None, 1]
+
+
 def test_newest_connected_version_applies_and_the_last_one_persists():
     d = Driver()
     start(d, SESSION, declaration(timeout_ms=1))

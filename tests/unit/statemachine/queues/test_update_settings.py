@@ -385,7 +385,7 @@ def test_settings_are_part_of_the_state() -> None:
     assert number is not None
     assert d.txn.get(Table.META, keys.QUEUE_SETTINGS + keys.U32.pack(number)) is not None
     assert d.digest() != digest
-    assert StateMachine(d.txn)._queue_settings.get(number).max_length == 5
+    assert StateMachine(d.txn).queue_settings.get(number).max_length == 5
 
 
 @pytest.mark.parametrize("option", ["delay_ms", "not_before_ms"])

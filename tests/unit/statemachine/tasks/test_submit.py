@@ -48,7 +48,7 @@ def test_bulk_and_general_paths_agree(batch: list[dict[str, Any]], atomic: bool)
     bulk, general = Driver(), Driver()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(submit_module, "_create_plain", _must_not_be_used)
-        patch.setattr(submit_module, "_is_unaffected_by_settings", lambda _entry, _kinds: False)
+        patch.setattr(submit_module, "_match_templates", lambda _ctx, _raws: None)
         one = general.apply(c.Submit(specs, atomic))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(submit_module, "_submit_general", _must_not_be_used)
@@ -210,15 +210,15 @@ def test_fast_path_updates_ready_index() -> None:
     specs = [encode(Spec(id_of(n), "xyz"[n % 3], b"", priority=[100, 200][n % 2])) for n in range(10, 20)]
     d.execute(c.Submit(specs))
     types = set(range(3))
-    heads = list(d.machine._ready_index.first_in_order(d.txn, 0, types))
+    heads = list(d.machine._ctx.ready_index.first_in_order(d.txn, 0, types))
     d.restart()
-    assert heads == list(d.machine._ready_index.first_in_order(d.txn, 0, types))
+    assert heads == list(d.machine._ctx.ready_index.first_in_order(d.txn, 0, types))
 
 
 def test_submit_cost_is_independent_of_queue_count() -> None:
     driver = Driver()
     driver.submit(1, queue="known")
-    names = driver.machine._queues
+    names = driver.machine._ctx.queues
     names.numbers = LookupOnly(names.numbers)
     driver.submit(2, queue="known")
     driver.submit(3, queue="new")

@@ -238,10 +238,10 @@ def test_long_workflow_is_searched_once(d: Driver) -> None:
     run(d)
     for days, is_left in ((0.5, True), (1, False)):
         d.now_ms += int(days * DAY_MS)
-        txn = d.machine._txn = CountingTxn(d.txn)
-        d.machine._counts.flush(d.txn)
+        txn = d.machine._ctx.txn = CountingTxn(d.txn)
+        d.machine._ctx.counts.flush(d.txn)
         while d.advance(Timer.RETENTION):
             pass
-        d.machine._txn = d.txn
+        d.machine._ctx.txn = d.txn
         assert bool(remaining_states(d)) is is_left
         assert txn.reads < 100 * size
