@@ -78,7 +78,7 @@ class Group:
     @classmethod
     def unpack(cls, id: bytes, raw: bytes) -> Self:
         """Decode a stored group. The last item (``member``) is its membership in an enclosing group, or None."""
-        *fields, member = cbor.loads(raw)
+        *fields, member = cbor.loads_shaped(raw)
         group = cls(id, *fields)
         group.state = State(group.state)
         group.member = None if member is None else Membership(*Membership.PACKED.unpack(member))

@@ -45,7 +45,7 @@ def test_children_are_notified_in_ordered_slices() -> None:
     d.execute(Cancel([id_of(1_102)], 0))  # The task can still be cancelled.
     # The failure still counts until the retry has cascaded to the skipped tasks.
     d.execute(Retry(b"o" * 16, [id_of(1)]))
-    assert settle(d) <= 6
+    assert settle(d) == (1_500 + 2_499 * limits.RESTART_COST) // limits.DEPENDENTS_SLICE
     assert {name: n for name, n in d.machine.task_counts.items() if n} == {
         "cancelled": 1,
         "pending": 1,

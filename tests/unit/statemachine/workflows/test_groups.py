@@ -55,6 +55,8 @@ def test_group_operations_run_in_slices() -> None:
     steps = [late - early for early, late in zip([0, *done], done, strict=False)]
     assert max(steps) <= limits.DEPENDENTS_SLICE // limits.GROUP_WORK_COST
     assert queries.get_task(d.txn, GROUP, 0)["state"] == "cancelled"
+    d.execute(c.Retry(b"o" * 16, [GROUP]))
+    assert counts(d)["pending"] == limits.DEPENDENTS_SLICE // limits.RESTART_COST
 
 
 @pytest.mark.parametrize("failed", [0, 1_999])
