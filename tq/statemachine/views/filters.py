@@ -264,9 +264,8 @@ class Matcher:
         self._prefix, self._suffix = task_filter.id_prefix, task_filter.id_suffix
         self._created = _pack_range(task_filter.created_since_ms, task_filter.created_before_ms)
         self._ended = _pack_range(task_filter.ended_since_ms, task_filter.ended_before_ms)
-        self._tag = task_filter.tag
-        self._tag_bytes = (task_filter.tag or "").encode()
-        self._owner = task_filter.owner
+        owner_tag = None if task_filter.owner is None else OWNER_PREFIX + task_filter.owner
+        self._tags = [(tag, tag.encode()) for tag in (task_filter.tag, owner_tag) if tag is not None]
         self._payload_needles = None if task_filter.payload is None else _encoded_variants(task_filter.payload)
         self._key = task_filter.key
         self.reads_specs = (task_filter.tag, task_filter.owner, task_filter.payload, task_filter.key) != (None,) * 4
@@ -288,7 +287,7 @@ class Matcher:
         self._state_format = format_version.load(txn)
         self._ignores_final_states = self._state_format < replay_only.END_ERRORS_FORMAT
         self._has_error_filter = (self._error, self._location, self._message) != (None,) * 3
-        self._needs_more_than_header = self.reads_specs or self._has_worker_filter or self._has_error_filter
+        self._reads_history = self._has_worker_filter or self._has_error_filter
 
     def matches(self, id: bytes, raw: bytes) -> bool:
         """Return whether the task with the packed header ``raw`` matches the filter.
@@ -321,11 +320,9 @@ class Matcher:
             return False
         if self._is_key_held is not None and self._has_other_key_holder(id, raw) != self._is_key_held:
             return False
-        # Filters on the worker, error, tags or payload must read more of the task. ``_may_match`` first rules out tasks
-        # cheaply.
-        return not self._needs_more_than_header or (
-            self._may_match(raw) and self._matches_history_and_spec(t.unpack(id, raw))
-        )
+        if self._reads_history and not (self._may_match(raw) and self._matches_history(t.unpack(id, raw))):
+            return False
+        return not self.reads_specs or self._matches_spec(id)
 
     def is_visible(self, raw: bytes) -> bool:
         """Return whether the caller may see the task with this header."""
@@ -362,12 +359,10 @@ class Matcher:
             return raw.endswith(self._worker_bytes)
         return has_history or not self._has_worker_filter
 
-    def _matches_history_and_spec(self, task: t.Task) -> bool:
+    def _matches_history(self, task: t.Task) -> bool:
         if self._has_worker_filter and not self._matches_worker(task):
             return False
-        if self._has_error_filter and not self._matches_last_error(task):
-            return False
-        return not self.reads_specs or self._matches_spec(task)
+        return not self._has_error_filter or self._matches_last_error(task)
 
     def _matches_worker(self, task: t.Task) -> bool:
         """Return whether the worker in the filter is running the task or was the last to run it.
@@ -417,22 +412,21 @@ class Matcher:
             self.history_bytes += size
             yield row
 
-    def _matches_spec(self, task: t.Task) -> bool:
+    def _matches_spec(self, id: bytes) -> bool:
         """Return whether a task's tags and payload match the filter.
 
         Both are stored in the task's spec, which is the encoded task as it was submitted. The spec is searched as raw
         bytes first, which rules out most tasks without parsing it. ``_payload_needles`` are the forms that the search
         text can take in a payload.
         """
-        raw = self._txn.get(Table.SPECS, task.id)
+        raw = self._txn.get(Table.SPECS, id)
         if raw is None:
-            raise AssertionError(f"task {task.id.hex()} has no spec")
+            raise AssertionError(f"task {id.hex()} has no spec")
         self.row_reads += 1
         self.spec_bytes += len(raw)
-        if self._tag is not None and (self._tag_bytes not in raw or self._tag not in parse(raw).tags):
-            return False
-        if self._owner is not None and OWNER_PREFIX + self._owner not in parse(raw).tags:
-            return False
+        for tag, encoded in self._tags:
+            if encoded not in raw or tag not in parse(raw).tags:
+                return False
         if self._key is not None and (
             self._key.encode() not in raw or self._key not in _list_keys(parse(raw), self._state_format)
         ):
@@ -441,7 +435,7 @@ class Matcher:
         if needles is None:
             return True
         if self._can_interrupt and len(raw) * len(needles) > _SEARCHED_TWICE_BYTES_MAX:
-            return self._search_part(task.id, parse(raw).payload, needles)
+            return self._search_part(id, parse(raw).payload, needles)
         self.searched_bytes += len(raw) * len(needles)
         return _contains_any(raw, needles) and _contains_any(parse(raw).payload, needles)
 
