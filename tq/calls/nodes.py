@@ -185,6 +185,10 @@ class TaskNode:
             return attrs.evolve(self, after=(index + offset if index >= shared_count else index, condition))
         return self if default_after is None else attrs.evolve(self, after=default_after)
 
+    def as_member(self) -> TaskNode:
+        # A large group calls this for every member, and `attrs.evolve` takes three times as long.
+        return TaskNode(self.task, self.args, self.kwargs, self.encoded, self.after, self.result_to, Role.MEMBER)
+
     def own_spec(self) -> TaskSpec:
         """Build the ``TaskSpec`` of this call, without its ID and its place in the workflow."""
         return self.task.call(self.args, self.kwargs, self.call.result_to, self.encoded)
@@ -236,6 +240,9 @@ class GroupNode:
         """Return this group as it appears in a larger workflow. See ``TaskNode.shift``."""
         members, steps = (tuple([index + offset for index in indexes]) for indexes in (self.members, self.steps))
         return attrs.evolve(self, members=members, steps=steps)
+
+    def as_member(self) -> GroupNode:
+        return attrs.evolve(self, role=Role.MEMBER)
 
 
 Nodes = tuple[TaskNode | GroupNode, ...]
