@@ -23,7 +23,6 @@ REAL_TIME = [
     "tests/tools/embedded_cost.py",
     "tests/tools/peers/embedded/measure.py",
     "tests/tools/peers/embedded/work.py",
-    "tests/tools/peers/task_path.py",
     "tests/tools/peers/tasks.py",
     "tests/tools/rejoin.py",
     "tests/tools/sizing.py",

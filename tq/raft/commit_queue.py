@@ -56,13 +56,10 @@ class CommitQueue:
         """Remove and return the next committed entries, within both limits. The first may exceed ``limit_bytes``."""
         self._check_healthy()
         entries: list[Entry] = []
-        if self.delivered_index >= self.commit_index:
-            return entries
-        size = 0
+        size, base_index = 0, self._journal.base_index
         # The log starts after ``base_index``. In a new log, that is a placeholder entry, which is always deliverable.
-        base_index = self._journal.base_index
         is_next_entry_compacted = base_index > self.delivered_index and base_index > FIRST_BASE_INDEX
-        if self.pending_snapshot is not None or is_next_entry_compacted:
+        if is_next_entry_compacted or self.pending_snapshot is not None:
             return entries  # The next entries are in a snapshot that must be installed first.
         while self.delivered_index < self.commit_index and len(entries) < count_max:
             entry = self._read_entry(self.delivered_index + 1)

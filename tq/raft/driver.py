@@ -146,29 +146,38 @@ class PassRunner:
 
         The callbacks receive the committed entries, the leadership changes and the results of reads, in that order.
         """
-        node = self._node
-        last_index, self._has_work = node.last_index, False
+        node, queue, journal = self._node, self._node.commit_queue, self._node.journal
+        last_index, delivered_index, self._has_work = journal.last_index, queue.delivered_index, False
         self._before_turn()
         node.turn()
-        made_progress = node.last_index != last_index
-        queue = node.commit_queue
-        is_delayed = (
-            node.delays_delivery
-            and node.backlog_since_s is None
-            and not (node.is_leader or self._reported_leader_term)
-            and queue.commit_index - queue.delivered_index < DELIVERY_BATCH_ENTRIES
-        )
         if self._reported_leader_term:
-            while entries := queue.take(limits.ENTRY_TARGET_BYTES):
-                made_progress, started_s = True, node.read_clock_s()
+            while queue.delivered_index < queue.commit_index and (entries := queue.take(limits.ENTRY_TARGET_BYTES)):
+                started_s = node.read_clock_s()
                 self._on_committed(entries)
                 node.leader_delivery_s += node.read_clock_s() - started_s
-        elif not is_delayed:
-            made_progress |= self._deliver_for_a_while()
+        elif (
+            not node.delays_delivery
+            or node.backlog_since_s is not None
+            or node.is_leader
+            or queue.commit_index - queue.delivered_index >= DELIVERY_BATCH_ENTRIES
+        ):
+            self._deliver_for_a_while()
+        made_progress = journal.last_index != last_index or queue.delivered_index != delivered_index
+        if node.role_changes:
+            made_progress |= self._report_role_changes()
+        if node.reads.results:
+            made_progress = True
+            self._on_reads(node.reads.take())
+        return made_progress
+
+    def _report_role_changes(self) -> bool:
+        """Report the gain or loss of leadership, and return False if that has to wait."""
+        node = self._node
         # A node can win an election while it recovers. It must not act as the leader until the store contains all
         # earlier committed entries.
-        is_behind = node.is_leader and (queue.pending_snapshot is not None or node.backlog_since_s is not None)
-        for role_change in node.take_role_changes() if not is_behind else ():
+        if node.is_leader and (node.commit_queue.pending_snapshot is not None or node.backlog_since_s is not None):
+            return False
+        for role_change in node.take_role_changes():
             # Report a loss of leadership before any new gain.
             is_leader = node.is_leader and role_change.term == node.term
             if self._reported_leader_term and (not is_leader or role_change.term != self._reported_leader_term):
@@ -177,20 +186,16 @@ class PassRunner:
             if is_leader and self._reported_leader_term == 0:
                 self._reported_leader_term = role_change.term
                 self._on_role(True)
-            made_progress = True
-        if reads := node.reads.take():
-            made_progress = True
-            self._on_reads(reads)
-        return made_progress
+        return True
 
     def wait_ms(self) -> int:
         """Return how long the caller may sleep before the next pass."""
         return 0 if self._has_work else self._node.wait_ms()
 
-    def _deliver_for_a_while(self) -> bool:
-        """Deliver entries one by one, because their size does not show their cost. Return whether there were any."""
+    def _deliver_for_a_while(self) -> None:
+        """Deliver entries one by one, because their size does not show their cost."""
         node, queue = self._node, self._node.commit_queue
-        first_index, started_s = queue.delivered_index, node.read_clock_s()
+        started_s = node.read_clock_s()
         while not self._has_work and (entries := queue.take(limits.ENTRY_TARGET_BYTES, 1)):
             self._on_committed(entries)
             is_drained = queue.delivered_index >= queue.commit_index
@@ -199,7 +204,6 @@ class PassRunner:
             node.backlog_since_s = None
         elif node.backlog_since_s is None:
             node.backlog_since_s = started_s
-        return queue.delivered_index > first_index
 
 
 async def run(

@@ -4,6 +4,7 @@ A proposer learns the outcome from the committed entry at the returned index, or
 """
 
 from collections import deque
+from itertools import groupby
 
 from tq import limits
 from tq.errors import Backpressure, InvalidRequest
@@ -17,7 +18,7 @@ class ProposalQueue:
     """The proposals that are queued or are in the log but uncommitted.
 
     Attributes:
-        queued: the payloads to append in the next tick, in order.
+        queued: the payloads to append in the next ticks, in order.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -25,22 +26,6 @@ class ProposalQueue:
         self._journal = journal
         self._uncommitted: deque[tuple[int, int]] = deque()  # (index, bytes) of each queued or uncommitted proposal
         self._uncommitted_bytes = 0
-
-    def add(self, term: int, data: bytes, prefix: bytes) -> tuple[int, int]:
-        """Queue ``prefix + data`` for the log, and return the (term, index) that the entry will have.
-
-        ``prefix`` is the type byte that the Raft library, PySyncObj, expects at the start of an entry. It does not
-        count against the size limits. Raises Backpressure or InvalidRequest without queuing anything.
-        """
-        if is_membership_entry(prefix + data[:1]):
-            raise InvalidRequest.of(
-                "entry", data[:8], "it must not start with the byte 0xFF, which marks membership lists"
-            )
-        return self._add(term, data, prefix + data)
-
-    def add_membership(self, term: int, payload: bytes) -> tuple[int, int]:
-        """Queue a membership entry, and return its future (term, index)."""
-        return self._add(term, payload, payload)
 
     @property
     def has_membership(self) -> bool:
@@ -58,9 +43,13 @@ class ProposalQueue:
             or self._uncommitted_bytes + _MEMBERSHIP_ENTRY_BYTES > limits.RAFT_PROPOSALS_BYTES_MAX
         )
 
-    def _add(self, term: int, data: bytes, payload: bytes) -> tuple[int, int]:
-        """Queue ``payload``. ``data`` is the part of it that counts against the size limits."""
-        size = len(data)
+    def add(self, term: int, payload: bytes) -> tuple[int, int]:
+        """Queue a payload for the log, and return the (term, index) that its entry will have.
+
+        The type byte does not count against the size limits. Raises Backpressure or InvalidRequest without queuing
+        anything.
+        """
+        size = len(payload) - 1
         if not 1 <= size <= limits.ENTRY_BYTES_MAX:
             raise InvalidRequest.of("entry", f"{size} bytes", f"it must have 1 to {limits.ENTRY_BYTES_MAX} bytes")
         if (
@@ -77,12 +66,15 @@ class ProposalQueue:
         self._uncommitted_bytes += size
         return term, index
 
-    def take_queued(self) -> list[bytes]:
-        """Remove and return the payloads to append to the log. They count against the limits until they are
-        committed.
+    def take_run(self) -> tuple[list[bytes], bool]:
+        """Remove the first queued payloads that are of one kind. Return them, and whether they are membership lists.
+
+        They count against the limits until they are committed.
         """
-        payloads, self.queued = self.queued, []
-        return payloads
+        is_membership, run = next(groupby(self.queued, is_membership_entry))
+        payloads = list(run)
+        del self.queued[: len(payloads)]
+        return payloads, is_membership
 
     def on_committed(self, committed_index: int) -> None:
         """Release the capacity of the proposals that are now committed."""

@@ -1,6 +1,6 @@
 """The adapter that runs an unmodified PySyncObj with tq's journal, transport and clock.
 
-No other module imports PySyncObj. The adapter uses five private names of the library, and checks at import that they
+No other module imports PySyncObj. The adapter uses four private names of the library, and checks at import that they
 exist:
 
 - ``pysyncobj.syncobj.createJournal`` is replaced while the constructor runs. There is no other way to supply a journal.
@@ -10,10 +10,12 @@ exist:
   clock does not advance during a call, so the library's time budgets never interrupt its work.
 - ``_SyncObj__raftLastApplied`` is set once after construction, because the library assumes that nothing has been
   applied.
-- ``_applyCommand`` queues a proposal unchanged. The public API would pickle a method call.
 
 The first three are module globals. Each is restored after the call, but another thread that uses PySyncObj meanwhile
 sees the replacement.
+
+tq appends entries to the journal itself, in every role, and the library finds them there. Its own queue would pickle
+them, and would need a tick to append them. Only a change of voters goes through that queue.
 
 No protocol method is overridden. Upgrades of the library are manual: change ``VERSION`` and the file hash in the tests
 only after the tests and the simulation have passed with the new version.
@@ -41,7 +43,6 @@ _MEMBERSHIP = b"\x02"  # the type byte of PySyncObj's pickled membership changes
 _DISABLED_TIMEOUT_S = 1e9  # PySyncObj's timeouts must never fire, because the node starts elections
 _CLOCK_OFFSET_S = 1.0  # PySyncObj sets a deadline to 0 and expects it to be in the past
 _SEND_PERIOD_S = 1e-6  # PySyncObj sends once per period, and every tick should send
-_SINGLE_NODE_SEND_PERIOD_S = 1e-3
 _TICK_STEP_S = 2e-6  # keeps two ticks with the same timestamp more than one send period apart
 _LAST_APPLIED = "_SyncObj__raftLastApplied"
 
@@ -68,7 +69,6 @@ def _check_library() -> None:
         callable(getattr(library, "createJournal", None))
         and callable(getattr(library, "createPoller", None))
         and callable(getattr(library, "monotonicTime", None))
-        and callable(getattr(library.SyncObj, "_applyCommand", None))
         and _LAST_APPLIED in library.SyncObj.__init__.__code__.co_names
     )
     if not has_private_names:
@@ -107,7 +107,7 @@ class SyncObjAdapter:
 
     Attributes:
         outbox: the (peer, message) pairs that PySyncObj sent, except appends. The caller empties the list.
-        role, term, commit_index: PySyncObj's current values.
+        role, term, commit_index: PySyncObj's current values, which are read far more often than they change.
     """
 
     def __init__(
@@ -147,7 +147,7 @@ class SyncObjAdapter:
         self._transport = _Transport(self.outbox, None if self._on_append is None else self._send_append)
         configuration = SyncObjConf(
             autoTick=False,
-            appendEntriesPeriod=_SEND_PERIOD_S if peers else _SINGLE_NODE_SEND_PERIOD_S,
+            appendEntriesPeriod=_SEND_PERIOD_S,
             dynamicMembershipChange=True,
             appendEntriesUseBatch=True,  # False would leak two file descriptors per instance
             appendEntriesBatchSizeBytes=limits.APPEND_BATCH_BYTES,
@@ -176,14 +176,10 @@ class SyncObjAdapter:
         finally:
             library.createJournal, library.createPoller, library.monotonicTime = make_journal, make_poller, clock
         setattr(self._syncobj, _LAST_APPLIED, applied_index)
-        self._refresh_state()
-        for peer in peers:
-            self.resume(peer)
-
-    def _refresh_state(self) -> None:
-        """Cache the term and commit index, which are read far more often than they change."""
         self.term: int = self._syncobj.raftCurrentTerm
         self.commit_index: int = self._syncobj.raftCommitIndex
+        for peer in peers:
+            self.resume(peer)
 
     def _on_state(self, _old: int, new: int) -> None:
         self.role = _ROLES[new]
@@ -195,10 +191,11 @@ class SyncObjAdapter:
         self.term, self.commit_index = message["term"], message["commit_index"]
         return self._on_append(peer, message["prevLogIdx"], message["prevLogTerm"], len(message["entries"]))
 
-    def tick(self, now_s: float, *, should_send: bool = True) -> None:
-        """Run one step of PySyncObj: advance the commit index, send missing entries, and then append queued proposals.
+    def tick(self, now_s: float, *, should_send: bool = True) -> bool:
+        """Run one step of PySyncObj, and return whether this node is the leader afterwards.
 
-        If ``should_send`` is false, the library's clock stays at the time of its last send, so it skips sending.
+        A leader advances the commit index, sends missing entries, and then appends the queued changes of voters. If
+        ``should_send`` is false, the library's clock stays at the time of its last send, so it skips sending.
         """
         if should_send:
             # PySyncObj sends only if its clock has advanced since the last send, so move the clock by at least one
@@ -212,31 +209,8 @@ class SyncObjAdapter:
             self._syncobj.doTick(0.0)
         finally:
             library.monotonicTime = clock
-            self._refresh_state()
-
-    def tick_leader(
-        self, now_s: float, *, queued: int = 0, should_send: bool = True, send_immediately: bool = False
-    ) -> bool:
-        """Run one tick as the leader, and return whether this node is still the leader.
-
-        Args:
-            queued: the number of queued proposals. If this node is still the leader, all of them were appended.
-            send_immediately: send the only queued proposal as soon as it is appended, instead of in the next tick.
-        """
-        expected_index = self._journal.last_index + queued
-        configuration = self._syncobj.conf
-        configuration.appendEntriesUseBatch = not send_immediately
-        try:
-            self.tick(now_s, should_send=should_send)
-        finally:
-            configuration.appendEntriesUseBatch = True
-        if self.role is not Role.LEADER:
-            return False
-        if self._journal.last_index != expected_index:
-            raise InternalError(
-                f"PySyncObj appended entries up to index {self._journal.last_index}, expected {expected_index}"
-            )
-        return True
+            self.term, self.commit_index = self._syncobj.raftCurrentTerm, self._syncobj.raftCommitIndex
+        return self.role is Role.LEADER
 
     def campaign(self, now_s: float) -> None:
         """Start an election in a new term immediately.
@@ -261,13 +235,7 @@ class SyncObjAdapter:
             self._transport._onMessageReceived(member, message)
         finally:
             library.monotonicTime = clock
-            self._refresh_state()
-
-    def enqueue(self, payload: bytes) -> None:
-        """Queue ``payload`` for the next tick, which appends it if this node is the leader and otherwise drops it."""
-        if payload[:1] != NO_OP:
-            raise InternalError(f"cannot propose an entry of type {payload[:1]!r}: PySyncObj would unpickle it")
-        self._syncobj._applyCommand(payload, None)
+            self.term, self.commit_index = self._syncobj.raftCurrentTerm, self._syncobj.raftCommitIndex
 
     def change_voters(self, payload: bytes, *, add: str | None, remove: str | None) -> None:
         """Make the next tick add or remove a voter.
@@ -276,10 +244,6 @@ class SyncObjAdapter:
         """
         self._pending_membership.append(payload)
         if add is not None:
-            # A node without peers uses a longer interval between sends. Switch to the normal interval, and advance
-            # PySyncObj's clock past the end of the long one, so that the new voter is sent entries immediately.
-            self._syncobj.conf.appendEntriesPeriod = _SEND_PERIOD_S
-            self._last_tick_s += _SINGLE_NODE_SEND_PERIOD_S
             self._syncobj.addNodeToCluster(self._get_node(add))
         if remove is not None:
             self._syncobj.removeNodeFromCluster(self._get_node(remove))
@@ -450,19 +414,17 @@ class SyncObjLog:
             return journal.get_cached(journal.last_index) or _get_entry(journal, journal.last_index)
         if item == 0:
             return NO_OP, journal.base_index, journal.base_term
-        if isinstance(item, slice):
-            start, stop, _step = item.indices(journal.last_index - journal.base_index + 1)
-            first, count = journal.base_index + start, stop - start
-            if count <= 1:
-                return [_get_entry(journal, first)] if count == 1 else []
-            return EntrySlice(
-                journal, first, count if item.stop is not None else count_batch_entries(journal, first, count)
-            )
-        index = journal.base_index + item if item >= 0 else journal.last_index + 1 + item
-        return _get_entry(journal, index)
+        if not isinstance(item, slice):
+            return _get_entry(journal, journal.base_index + item if item >= 0 else journal.last_index + 1 + item)
+        first, end, _step = item.indices(journal.last_index - journal.base_index + 1)
+        first, count = journal.base_index + first, end - first
+        if count <= 1:
+            return [journal.get_cached(first) or _get_entry(journal, first)] if count == 1 else []
+        count = count if item.stop is not None else count_batch_entries(journal, first, count)
+        return EntrySlice(journal, first, count)
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Append an entry to tq's journal. PySyncObj calls this for each proposal.
+        """Append an entry to tq's journal. PySyncObj calls this for a new leader's first entry.
 
         For a change of voters, PySyncObj passes a pickled entry in its own format. The journal receives tq's member
         list instead, which ``change_voters`` has queued in ``_pending_membership``. Every stored entry must have the

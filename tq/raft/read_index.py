@@ -20,7 +20,7 @@ class ReadIndexQueue:
         self._last_ticket = 0
         # For each read: its identifying number (ticket), its commit index, and the heartbeat round that it waits for.
         self._waiting: deque[tuple[int, int, int]] = deque()
-        self._results: list[ReadResult] = []
+        self.results: list[ReadResult] = []
 
     def add(self, index: int, round_: int, confirmed_round: int) -> int:
         """Register a read at commit index ``index``, and return the ticket that identifies its result.
@@ -30,7 +30,7 @@ class ReadIndexQueue:
         """
         self._last_ticket += 1
         if round_ <= confirmed_round:
-            self._results.append(ReadResult(self._last_ticket, index))
+            self.results.append(ReadResult(self._last_ticket, index))
         else:
             self._waiting.append((self._last_ticket, index, round_))
         return self._last_ticket
@@ -42,22 +42,18 @@ class ReadIndexQueue:
             if round_ > confirmed_round:
                 break
             self._waiting.popleft()
-            self._results.append(ReadResult(ticket, index))
+            self.results.append(ReadResult(ticket, index))
 
     def fail_all(self) -> None:
         """Fail all waiting reads, because this node is no longer the leader."""
-        self._results += [ReadResult(ticket, None) for ticket, _, _ in self._waiting]
+        self.results += [ReadResult(ticket, None) for ticket, _, _ in self._waiting]
         self._waiting.clear()
 
     @property
     def has_waiting(self) -> bool:
         return bool(self._waiting)
 
-    @property
-    def has_results(self) -> bool:
-        return bool(self._results)
-
     def take(self) -> list[ReadResult]:
         """Remove and return the results of completed reads."""
-        results, self._results = self._results, []
+        results, self.results = self.results, []
         return results

@@ -48,10 +48,12 @@ def main():
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         sources = [ROOT, *([install(Path(folder), PREVIOUS.commit)] if arguments.previous else [])]
-        counted = [measure(source, arguments.nodes) for source in sources]
-        timed = [arguments.cpu and measure(source, arguments.nodes, 300, counting=False) for source in sources]
+        runs = [
+            (measure(source, arguments.nodes), measure(source, arguments.nodes, 300, False) if arguments.cpu else {})
+            for source in sources
+        ]
     for operation, title in OPERATIONS.items():
-        releases = [(counts[operation], times[operation] if times else {}) for counts, times in zip(counted, timed)]
+        releases = [(counts[operation], times.get(operation, {})) for counts, times in runs]
         names = [name for name, samples in releases[0][0].items() if cheapest(samples).instructions]
         rows = [(name, [summarize(counts[name], times.get(name)) for counts, times in releases]) for name in names]
         print_table([title, *COLUMNS[: None if arguments.cpu else -1]], rows)

@@ -73,7 +73,7 @@ def test_clock_is_replaced_only_during_calls():
     journal._segments[-1].file.close()
     core.tick(5.0)
     assert core._clock() == 6.0
-    core.enqueue(NO_OP + b"x")
+    core.change_voters(NO_OP + b"x", add="n2", remove=None)
     journal.close()
     with pytest.raises(StorageFailed):
         core.tick(6.0)
@@ -94,9 +94,8 @@ def test_library_counts_unsynced_entries():
     journal = open_test_journal(SimDisk())
     core = core_on(journal)
     core.campaign(0.0)
-    core.enqueue(NO_OP + b"x")
+    journal.append(NO_OP + b"x", 3, core.term)
     core.tick(0.1)
-    core.tick(0.2)
     assert core.commit_index == 3
     assert journal.durable_index == 1
 
@@ -108,17 +107,7 @@ def test_a_leader_does_not_campaign():
         core.campaign(0.1)
 
 
-def test_queued_entries_are_appended_in_one_tick():
-    journal = open_test_journal(SimDisk(), segment_bytes=1 << 30)
-    core = core_on(journal)
-    core.campaign(0.0)
-    for _ in range(3000):
-        core.enqueue(NO_OP + b"x" * 100)
-    core.tick(0.1)
-    assert journal.last_index == 3002
-
-
-def test_muted_tick_appends_and_next_tick_sends():
+def test_muted_tick_sends_nothing_and_next_tick_sends():
     sent: list[tuple[str, int]] = []
 
     def on_append(peer: str, prev_index: int, _prev_term: int, count: int) -> bool:
@@ -131,7 +120,7 @@ def test_muted_tick_appends_and_next_tick_sends():
     core.feed_vote("n2", 0.1)
     sent.clear()
     for number in range(3):
-        core.enqueue(NO_OP + b"x")
+        journal.append(NO_OP + b"x", 3 + number, core.term)
         core.tick(0.2 + number, should_send=False)
         assert (journal.last_index, sent) == (3 + number, [])
         core.tick(0.2 + number)
