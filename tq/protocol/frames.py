@@ -71,7 +71,7 @@ class FrameReader:
 
     def receive(self, data: bytes) -> None:
         """Append bytes from the socket to the unread input, and discard the input that was already parsed."""
-        self._data = self._data[self._offset :] + data if self._offset < len(self._data) else data
+        self._data = self._data[self._offset :] + data if self._data else data
         self._offset = 0
 
     def next_frame(self) -> tuple[int, bytes] | None:
@@ -79,15 +79,15 @@ class FrameReader:
 
         Raises ProtocolError for an invalid length.
         """
-        # An earlier call received only part of a frame.
-        if self._missing_bytes:
+        if not (data := self._data):
+            return None
+        if self._missing_bytes:  # An earlier call received only part of a frame.
             return self._continue_frame()
-        data, offset = self._data, self._offset
-        available = len(data) - offset
-        if available < HEADER_BYTES:
+        offset, size = self._offset, len(data)
+        if size - offset < HEADER_BYTES:
             # The length has arrived without the type byte. Check it now, because no more bytes may follow an invalid
             # length.
-            if available == _LENGTH_BYTES:
+            if size - offset == _LENGTH_BYTES:
                 self._check_length(int.from_bytes(data[offset:]))
             if offset:
                 self._data, self._offset = data[offset:], 0  # do not keep a large buffer alive for a few bytes
@@ -96,13 +96,13 @@ class FrameReader:
         if not 0 < length <= self.frame_bytes_max:
             self._check_length(length)
         end = offset + _LENGTH_BYTES + length
-        if end <= len(data):
-            self._offset = end
+        if end <= size:
+            self._data, self._offset = (data, end) if end < size else (b"", 0)
             return type_, data[offset + HEADER_BYTES : end]
         # The body is incomplete. Keep what has arrived, for `_continue_frame` to complete.
         self._buffer(memoryview(data)[offset + HEADER_BYTES :])
         self._body_type = type_
-        self._missing_bytes = end - len(data)
+        self._missing_bytes = end - size
         self._data, self._offset = b"", 0
         return None
 

@@ -6,8 +6,9 @@ lost. Payloads and results belong to the user and are not scanned. ``util/redact
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
+from operator import attrgetter
 from typing import Any, Final, get_args, get_type_hints
 
 import attrs
@@ -42,9 +43,8 @@ _SECRET_CANDIDATE: Final = re.compile(rb"tql?_[0-9A-Za-z_]{30,}")
 
 def check_message(message: m.Message) -> None:
     """Raise InvalidRequest if a text field of the request contains a secret."""
-    for name in _text_fields(message.TYPE):
-        if value := getattr(message, name):
-            check_text(value)
+    if (get_fields := _find_text_fields(message.TYPE)) and any(values := get_fields(message)):
+        check_text(values)
 
 
 def check_specs(specs: Sequence[bytes]) -> dict[int, TqError]:
@@ -89,18 +89,19 @@ def _scan_spec(raw: bytes) -> TqError | None:
 
 
 @cache
-def _text_fields(type_: int) -> tuple[str, ...]:
-    """Return the names of a request's fields that can contain text, and must therefore be scanned for secrets.
+def _find_text_fields(type_: int) -> Callable[[m.Message], tuple[Any, ...]] | None:
+    """Return a function that returns the fields of a request that can contain text, or None if it has no such field.
 
     A worker's self-description (``WORKER_INFO_FIELD``) is left out, because secrets in it are masked instead of
     rejected.
     """
     message_class = MESSAGES[type_]
     if type_ not in REQUEST_TYPES or message_class in EXEMPT_MESSAGES:
-        return ()
+        return None
     hints = get_type_hints(message_class)
     names = [field.name for field in attrs.fields(message_class)]
-    return tuple([name for name in names if name != WORKER_INFO_FIELD and _can_contain_text(hints[name])])
+    names = [name for name in names if name != WORKER_INFO_FIELD and _can_contain_text(hints[name])]
+    return None if not names else attrgetter(*names) if len(names) > 1 else lambda message: (getattr(message, *names),)
 
 
 def _can_contain_text(hint: Any) -> bool:

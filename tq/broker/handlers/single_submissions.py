@@ -15,7 +15,7 @@ Invariants:
 
 from collections.abc import Callable
 from functools import partial
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Any, Final, NamedTuple
 
 from tq import limits
@@ -89,7 +89,8 @@ class SingleSubmissions:
             handle_requests()
         finally:
             self._is_collecting = False
-        self.flush()
+        if self._requests:
+            self.flush()
 
     def try_add(self, requester: Requester, message: m.SubmitTask) -> bool:
         """Take an authorized request, or return False if it needs the ordinary handler.
@@ -119,15 +120,12 @@ class SingleSubmissions:
         if not self._requests:
             return
         requests, self._requests = self._requests, []
-        if len(requests) == 1:
-            self._handle_separately(requests)
-        else:
-            # Usually all tasks are independent, and one check of the whole list is much faster.
-            is_independent = are_independent([message.specs[0] for _, message, _ in requests])
-            for key, group in groupby(requests, partial(self._choose_batch, is_independent)):
-                batch = list(group)
-                if key is None or not self._try_propose_together(key, batch):
-                    self._handle_separately(batch)
+        # Usually all tasks are independent, and one check of the whole list is much faster.
+        is_independent = len(requests) == 1 or are_independent([message.specs[0] for _, message, _ in requests])
+        for key, group in groupby(requests, partial(self._choose_batch, is_independent)):
+            batch = list(group)
+            if key is None or not self._try_propose_together(key, batch):
+                self._handle_separately(batch)
         self._admission.on_submissions_proposed()
 
     def _handle_separately(self, requests: list[_Request]) -> None:
@@ -140,7 +138,7 @@ class SingleSubmissions:
     def _choose_batch(self, is_known_independent: bool, request: _Request) -> _BatchKey | None:
         """Check a request's options and queue restrictions. Return None if it needs the ordinary handler."""
         connection, message, _arrived_s = request
-        machine, scope = self._replica.machine, connection.principal.queues
+        scope = connection.principal.queues
         if not is_known_independent and not are_independent(message.specs):
             return None
         if scope.is_unrestricted:
@@ -149,7 +147,7 @@ class SingleSubmissions:
             submitted = parse(message.specs[0])
         except TqError:
             return None
-        task = machine.manifests.preview_parsed(submitted, message.specs[0])
+        task = self._replica.machine.manifests.preview_parsed(submitted, message.specs[0])
         is_scoped = scoped_submit.is_needed([submitted], has_groups=False)
         # A race for a unique key would fail the whole command, and a debounced task could replace another of the batch.
         if (is_scoped and (task.unique or task.debounce)) or self._writes.find_forbidden(connection, {0: task}):
@@ -159,21 +157,20 @@ class SingleSubmissions:
     def _try_propose_together(self, key: _BatchKey, requests: list[_Request]) -> bool:
         """Propose the requests as one command, or return False if some request may be delayed or rejected."""
         leadership = self._leadership
-        specs = [message.specs[0] for _connection, message, _arrived_s in requests]
-        if (
-            leadership.name_admission.is_near_limit
-            or not leadership.proposer.has_capacity
-            or secret_scan.check_specs(specs)
-        ):
+        submissions = [message.specs for _connection, message, _arrived_s in requests]
+        specs = list(chain.from_iterable(submissions))
+        # A batch must not share the delay of one request, or take more of the queue than its requests would.
+        if len(specs) > 1 and (leadership.name_admission.is_near_limit or not leadership.proposer.has_capacity):
+            return False
+        if leadership.is_disk_full() or secret_scan.check_specs(specs):
             return False
         command = SubmitScoped(specs, False, list(key.patterns)) if key.patterns else Submit(specs)
         try:
-            self._writes.check_disk()
             leadership.propose(command, len(specs), sum(map(len, specs)), partial(self._respond, requests))
         except TqError:
             return False  # The ordinary handler repeats the checks, and sends each request its own error.
-        leadership.proposer.count_merged(len(requests) - 1)
-        leadership.claims.upcoming.queued += [message.specs for _connection, message, _arrived_s in requests]
+        leadership.proposer.command_count += len(requests) - 1
+        leadership.claims.upcoming.queued += submissions
         return True
 
     def _respond(self, requests: list[_Request], result: Any, index: int) -> None:

@@ -35,29 +35,27 @@ class HeldOutcomes:
         self._replica = replica
         self._proposer = proposer
         self._has_claim = has_claim
-        self._is_busy = False
-        proposer.can_hold = self._can_hold
 
     def tick(self) -> None:
-        self._is_busy = self.is_enabled and self.submission_count >= SUBMISSIONS_PER_TICK_MIN
+        is_busy = self.is_enabled and self.submission_count >= SUBMISSIONS_PER_TICK_MIN
+        self._proposer.can_hold = self._can_hold if is_busy else None
         self.submission_count = 0
         self._proposer.release()
 
     def on_read(self) -> None:
         """Hold nothing until the next tick, because a client may be waiting or polling for an outcome."""
-        self._is_busy = False
+        self._proposer.can_hold = None
         self._proposer.release()
 
     def on_applied(self) -> None:
         """Release the reports if an entry that was in flight has made something depend on them."""
-        if self._proposer.held_count and not all(map(self._is_unawaited, self._proposer.held_commands())):
+        if not all(map(self._is_unawaited, self._proposer.held_commands())):
             self._proposer.release()
 
     def _can_hold(self, command: Command) -> bool:
         # A worker without a claim may be waiting for the response before it makes one.
         return (
-            self._is_busy
-            and isinstance(command, Report)
+            isinstance(command, Report)
             and len(command.items) <= REPORT_ITEMS_MAX
             and self._has_claim(command.session)
             and not len(self._replica.events)

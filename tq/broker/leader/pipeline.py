@@ -42,7 +42,6 @@ class Pipeline:
     """The leader's entries in flight, oldest first.
 
     Attributes:
-        entries_max: How many entries may be in flight at the current latency.
         operations, size: The totals of the entries in flight.
         budget: The limit on ``operations``.
     """
@@ -50,7 +49,6 @@ class Pipeline:
     def __init__(self, monotonic_s: Callable[[], float]) -> None:
         self._monotonic_s = monotonic_s
         self.entries: deque[ProposedEntry] = deque()
-        self.entries_max = 1
         self.operations = self.size = 0
         self._fastest_s = self._fastest_in_period_s = math.inf
         self._period_end_s = 0.0
@@ -64,6 +62,18 @@ class Pipeline:
         if self._finished_operations:
             self.budget.observe(self._finished_operations, delivery_s - self._delivery_s)
         self._finished_operations, self._delivery_s = 0, delivery_s
+
+    @property
+    def entries_max(self) -> int:
+        """How many entries may be in flight at the current latency."""
+        if self._fastest_s == math.inf:
+            return 1
+        waiting_s = min(self._fastest_s, 2 * (2 * self._fastest_s - self._average_s))
+        return max(1, min(ENTRIES_MAX, int(waiting_s / ENTRY_INTERVAL_S)))
+
+    @property
+    def has_slot(self) -> bool:
+        return not self.entries or len(self.entries) < self.entries_max
 
     def has_room(self, operations: int, size: int) -> bool:
         """Return whether an entry of this size may be proposed now."""
@@ -79,7 +89,7 @@ class Pipeline:
         self.size += size
 
     def finish_oldest(self) -> ProposedEntry:
-        """Remove and return the oldest entry, and adapt ``entries_max`` to its latency."""
+        """Remove and return the oldest entry, and record its latency."""
         entry = self.entries.popleft()
         self.operations -= entry.operations
         self._finished_operations += entry.operations
@@ -93,8 +103,6 @@ class Pipeline:
             self._fastest_in_period_s = latency_s
             self._fastest_s = min(self._fastest_s, latency_s)
         self._average_s += (latency_s - self._average_s) / AVERAGE_ENTRIES
-        waiting_s = min(self._fastest_s, 2 * (2 * self._fastest_s - self._average_s))
-        self.entries_max = max(1, min(ENTRIES_MAX, int(waiting_s / ENTRY_INTERVAL_S)))
         return entry
 
     def clear(self) -> list[ProposedEntry]:

@@ -21,7 +21,7 @@ One entry per command was rejected, because it reaches an eighth of the throughp
 from collections import deque
 from collections.abc import Callable
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
 
 import attrs
 
@@ -35,7 +35,7 @@ from tq.broker.leader.entry_cost import (
     split_submission,
 )
 from tq.broker.leader.pipeline import Pipeline
-from tq.broker.leader.submit_batching import Done, merge_submissions
+from tq.broker.leader.submit_batching import Done, Proposal, merge_submissions
 from tq.broker.replica.log_time import LogTime
 from tq.errors import Backpressure, NotLeader, PayloadTooLarge, TqError
 from tq.raft.node import Node
@@ -44,15 +44,6 @@ from tq.statemachine.apply import encode_entry
 from tq.statemachine.commands import Command, Submit
 
 HELD_BYTES_MAX: Final = 16 * limits.KIB  # More would noticeably delay the command whose entry they join.
-
-
-class Proposal(NamedTuple):
-    """A queued command. ``Proposer.propose`` describes the fields."""
-
-    command: Command
-    operations: int
-    size: int
-    done: Done
 
 
 @attrs.frozen
@@ -71,9 +62,10 @@ class Proposer:
 
     Attributes:
         before_entry: Called just before an entry is formed. It may add commands.
-        can_hold: Returns whether a command may wait for another command's entry.
+        can_hold: Returns whether a command may wait for another command's entry. It is None while none may.
         held_count: The number of such commands, which are at the front of the queue.
         accepted_count: The number of commands that were ever queued.
+        command_count: The number of commands in all entries. A caller that merges commands adds the others.
     """
 
     def __init__(
@@ -88,7 +80,7 @@ class Proposer:
         """``wake`` schedules the next iteration of the node's loop, which proposes the queued commands."""
         self.before_entry: Callable[[], None] = lambda: None
         self._is_forming_entry = False
-        self.can_hold: Callable[[Command], bool] = lambda _command: False
+        self.can_hold: Callable[[Command], bool] | None = None
         self.held_count = 0
         self.accepted_count = 0
         self._node = node
@@ -100,7 +92,7 @@ class Proposer:
         self._queued_bytes = 0
         self._pipeline = pipeline
         self._entry_count = 0
-        self._command_count = 0
+        self.command_count = 0
         self._rejected_count = 0
 
     def propose(self, command: Command, operations: int, size: int, done: Done) -> None:
@@ -134,9 +126,14 @@ class Proposer:
             self.accepted_count += 1
             self._queue.append(Proposal(command, operations, size, done))
             self._queued_bytes += size
-        if len(self._queue) == self.held_count + 1 and self._queued_bytes <= HELD_BYTES_MAX and self.can_hold(command):
+        if (
+            self.can_hold is not None
+            and len(self._queue) == self.held_count + 1
+            and self._queued_bytes <= HELD_BYTES_MAX
+            and self.can_hold(command)
+        ):
             self.held_count += 1
-        elif not self._is_forming_entry and len(self._pipeline.entries) < self._pipeline.entries_max:
+        elif not self._is_forming_entry and self._pipeline.has_slot:
             self._wake()
 
     def _queue_costly(self, command: Submit, weight: int, size: int, done: Done) -> None:
@@ -153,10 +150,6 @@ class Proposer:
             "the broker is overloaded: it has reached its limit of pending requests. Send fewer requests at a time",
             retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
         )
-
-    def count_merged(self, count: int) -> None:
-        """Add ``count`` commands to the statistics, which were merged into another one before it was queued."""
-        self._command_count += count
 
     @property
     def taken_count(self) -> int:
@@ -180,9 +173,11 @@ class Proposer:
         During a leadership transfer, commands stay queued. They fail if the transfer succeeds, and are proposed if it
         does not.
         """
-        if not self._queue or not self.has_work or not self._node.is_leader:
+        if not self._queue or not self.has_work or not self._node.is_leader or self._node.transfer_target is not None:
             return False
-        if self._node.transfer_target is not None or not self._guard.may_write():
+        format_ = self._format_gate.entry_format
+        is_old_format = format_ < format_version.FORMATS[-1]
+        if is_old_format and not self._guard.may_write():
             return False
         self._pipeline.adapt_budget(self._node.leader_delivery_s)
         self.held_count = 0
@@ -191,7 +186,7 @@ class Proposer:
         self._is_forming_entry = False
         batch, operations = self._take_batch()
         has_rejected = False
-        if self._format_gate.entry_format < format_version.FORMATS[-1]:
+        if is_old_format:
             supported = self._reject_unsupported(batch)
             has_rejected, batch = len(supported) < len(batch), supported
             if not batch:
@@ -199,7 +194,7 @@ class Proposer:
                 if self._queue:
                     self._wake()
                 return True
-        merged, data = self._encode_entry(batch)
+        callbacks, data = self._encode_entry(batch, format_)
         while len(data) > limits.ENTRY_BYTES_MAX:
             # The batch was sized from estimates, so the entry can be too large. Halve the batch until it fits. A single
             # command that is too large is rejected, so that it cannot stop the node.
@@ -211,28 +206,24 @@ class Proposer:
                 return True
             self._requeue(batch[half:])
             del batch[half:]
-            merged, data = self._encode_entry(batch)
+            callbacks, data = self._encode_entry(batch, format_)
         self._entry_count += 1
-        self._command_count += len(batch)
+        self.command_count += len(batch)
         term, index = self._node.propose(data)
-        self._pipeline.add(term, index, [done for _command, done in merged], operations, len(data))
+        self._pipeline.add(term, index, callbacks, operations, len(data))
         if self._queue and self.has_work:
             self._wake()
         return has_rejected
 
-    def _encode_entry(self, batch: list[Proposal]) -> tuple[list[tuple[Command, Done]], bytes]:
-        """Encode a batch as one log entry. Return its commands and callbacks after merging, and its bytes."""
-        # Adjacent small submissions are cheaper to apply as one command.
-        merged = merge_submissions([(proposal.command, proposal.done) for proposal in batch])
-        commands = [command for command, _done in merged]
-        return merged, encode_entry(self._log_time.next_ms(), commands, self._format_for(commands))
+    def _encode_entry(self, batch: list[Proposal], format_: int) -> tuple[list[Done], bytes]:
+        """Encode a batch as one log entry, and return its callbacks and its bytes.
 
-    def _format_for(self, commands: list[Command]) -> int:
-        """Return the format of the state, unless one of these commands needs a newer one."""
-        format_ = self._format_gate.entry_format
-        if format_ == format_version.FORMATS[-1]:
-            return format_
-        return max(format_, format_version.required_format(commands))
+        The entry has the state's ``format_``, unless one of its commands needs a newer one.
+        """
+        commands, callbacks = merge_submissions(batch)
+        if format_ < format_version.FORMATS[-1]:
+            format_ = max(format_, format_version.required_format(commands))
+        return callbacks, encode_entry(self._log_time.next_ms(), commands, format_)
 
     def _reject_unsupported(self, batch: list[Proposal]) -> list[Proposal]:
         """Reject the commands whose format some voter cannot read, and return the others."""
@@ -248,17 +239,15 @@ class Proposer:
 
     def _take_batch(self) -> tuple[list[Proposal], int]:
         """Take the first queued command, and as many following ones as fit. Return them and their operations."""
-        batch: list[Proposal] = []
-        operations_max = self._pipeline.budget.operations_max - self._pipeline.operations
-        operations = entry_bytes = 0
-        while self._queue:
-            proposal = self._queue[0]
-            if batch and (
-                operations + proposal.operations > operations_max
-                or entry_bytes + proposal.size > limits.ENTRY_TARGET_BYTES
-            ):
-                break
-            batch.append(self._queue.popleft())
+        queue, pipeline = self._queue, self._pipeline
+        batch = [first := queue.popleft()]
+        operations, entry_bytes = first.operations, first.size
+        while (
+            queue
+            and operations + queue[0].operations <= pipeline.budget.operations_max - pipeline.operations
+            and entry_bytes + queue[0].size <= limits.ENTRY_TARGET_BYTES
+        ):
+            batch.append(proposal := queue.popleft())
             operations += proposal.operations
             entry_bytes += proposal.size
         self._queued_bytes -= entry_bytes
@@ -317,7 +306,7 @@ class Proposer:
 
     def statistics(self) -> ProposerStatistics:
         return ProposerStatistics(
-            len(self._queue), self._queued_bytes, self._entry_count, self._command_count, self._rejected_count
+            len(self._queue), self._queued_bytes, self._entry_count, self.command_count, self._rejected_count
         )
 
 

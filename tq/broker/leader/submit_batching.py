@@ -17,7 +17,7 @@ have to merge them.
 """
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from tq import limits
 from tq.errors import TqError
@@ -48,39 +48,43 @@ def are_independent(specs: list[bytes]) -> bool:
     return not has_any_option(specs, DEPENDENT_OPTIONS)
 
 
-def merge_submissions(commands: list[tuple[Command, Done]]) -> list[tuple[Command, Done]]:
+class Proposal(NamedTuple):
+    """A queued command. ``Proposer.propose`` describes the fields."""
+
+    command: Command
+    operations: int
+    size: int
+    done: Done
+
+
+def merge_submissions(proposals: list[Proposal]) -> tuple[list[Command], list[Done]]:
     """Merge adjacent small submissions into one command, which is cheaper to apply. Keep the order of all commands.
 
-    Each command is paired with the callback for its result. A merged command's callback passes each original callback
-    the results of its own tasks.
+    Return the commands and their callbacks. A merged command's callback passes each original callback the results of
+    its own tasks.
     """
-    if len(commands) == 1 or [command.__class__ for command, _done in commands].count(Submit) < 2:
-        return commands
-    merged: list[tuple[Command, Done]] = []
-    specs: list[bytes] = []  # The encoded tasks of the submissions that are being merged.
-    # The number of tasks and the callback of each of those submissions.
-    parts: list[tuple[int, Done]] = []
-
-    def finish_run() -> None:
-        if len(parts) == 1:
-            merged.append((Submit(specs), parts[0][1]))
-        elif parts:
-            merged.append((Submit(specs), _ResultSplitter(parts)))
-
-    for command, done in commands:
-        if command.__class__ is Submit and _can_merge(command):
-            new_specs: list[bytes] = command.specs
-            if len(specs) + len(new_specs) > limits.BATCH_TASKS_MAX:
-                finish_run()
-                specs, parts = [], []
-            specs.extend(new_specs)
-            parts.append((len(new_specs), done))
+    commands: list[Command] = []
+    callbacks: list[Done] = []
+    splitter = None  # That of the last command, if it is a merged one.
+    previous: Submit | None = None  # The last command, if it is a submission.
+    for command, _operations, _size, done in proposals:
+        if (
+            previous is not None
+            and type(command) is Submit
+            and len(previous.specs) + len(command.specs) <= limits.BATCH_TASKS_MAX
+            and _can_merge(command)
+            and (splitter is not None or _can_merge(previous))
+        ):
+            if splitter is None:
+                callbacks[-1] = splitter = _ResultSplitter([(len(previous.specs), callbacks[-1])])
+                commands[-1] = previous = Submit(list(previous.specs))
+            previous.specs.extend(command.specs)
+            splitter.parts.append((len(command.specs), done))
         else:
-            finish_run()
-            specs, parts = [], []
-            merged.append((command, done))
-    finish_run()
-    return merged
+            splitter, previous = None, command if type(command) is Submit else None
+            commands.append(command)
+            callbacks.append(done)
+    return commands, callbacks
 
 
 def _can_merge(command: Submit) -> bool:
@@ -90,21 +94,21 @@ def _can_merge(command: Submit) -> bool:
 class _ResultSplitter:
     """A callback that gives each merged submission the results of its own tasks. An error goes to all of them."""
 
-    __slots__ = ("_parts",)
+    __slots__ = ("parts",)
 
     def __init__(self, parts: list[tuple[int, Done]]) -> None:
         """Create the callback. ``parts`` holds each merged submission's number of tasks and its callback, in order."""
-        self._parts = parts
+        self.parts = parts
 
     def __call__(self, result: object, index: int) -> None:
         if isinstance(result, TqError):
-            for _count, done in self._parts:
+            for _count, done in self.parts:
                 done(result, index)
             return
         assert isinstance(result, list)
-        if len(result) != sum([count for count, _done in self._parts]):
+        if len(result) != sum([count for count, _done in self.parts]):
             raise AssertionError("expected one result for each submitted task")
         offset = 0
-        for count, done in self._parts:
+        for count, done in self.parts:
             done(result[offset : offset + count], index)
             offset += count

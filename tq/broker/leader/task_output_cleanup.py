@@ -16,7 +16,7 @@ ITEM_BYTES: Final = limits.KEY_CHARS_MAX + 16
 def remove_purged_lines(txn: ReadTxn, ids: list[bytes], propose: Propose) -> None:
     """Propose deleting the last lines of output that the key-value store holds for these purged tasks."""
     # Every key-value entry has an expiry time, so no next expiry means that the store is empty.
-    if not ids or key_values.next_expiry_ms(txn) is None:
+    if key_values.next_expiry_ms(txn) is None:
         return
     # Each item is ``[action, key, value, time to live]``.
     items: list[Any] = [

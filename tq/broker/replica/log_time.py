@@ -30,12 +30,13 @@ class LogTime:
         whose clocks may be wrong. Log time never runs backwards, so a recorded wrong value would distort the timestamps
         if this node became the leader.
         """
-        return int(max(self._median_wall_ms(), self._half_speed_ms()))
+        return int(max(self._median_wall_ms(), self._half_speed_ms(self._clock.monotonic_ms())))
 
     def next_ms(self) -> int:
         """Return the timestamp for an entry that this node proposes now, and record it as the latest one."""
-        self._last_ms = max(float(self._median_wall_ms()), self._half_speed_ms())
-        self._last_monotonic_ms = self._clock.monotonic_ms()
+        monotonic_ms = self._clock.monotonic_ms()
+        self._last_ms = max(self._median_wall_ms(), self._half_speed_ms(monotonic_ms))
+        self._last_monotonic_ms = monotonic_ms
         return int(self._last_ms)
 
     def next_cutoff_ms(self) -> int:
@@ -62,9 +63,9 @@ class LogTime:
         """Return how far log time is ahead of the wall clock after the clock was set back, or 0."""
         return max(0, self.now_ms() - self._median_wall_ms())
 
-    def _half_speed_ms(self) -> float:
+    def _half_speed_ms(self, monotonic_ms: int) -> float:
         """Return the last entry's timestamp plus half of the real time that has passed since then."""
-        return self._last_ms + (self._clock.monotonic_ms() - self._last_monotonic_ms) / 2
+        return self._last_ms + (monotonic_ms - self._last_monotonic_ms) / 2
 
     def _median_wall_ms(self) -> int:
         """Return the median of all voters' wall clocks, so that one wrong clock has no effect."""

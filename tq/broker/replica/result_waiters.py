@@ -160,8 +160,8 @@ class WaitRegistry:
 
         ``events`` holds the entry's task events in *runs*. Each run has one kind of event and the IDs of its tasks.
         """
-        for table in (self._by_task, self._by_values):
-            for run in events.runs if table else ():
+        for table in filter(None, (self._by_task, self._by_values)):
+            for run in events.runs:
                 if run.kind in FINAL_EVENTS and not table.keys().isdisjoint(run.ids):
                     for id in run.ids:
                         self._finish_all(table, id, True)

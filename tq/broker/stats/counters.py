@@ -1,6 +1,6 @@
 """This node's statistics: event counters, time series, run times and the queue summary."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Final
 
 import attrs
@@ -24,8 +24,11 @@ PAGE_QUEUES: Final = 25
 QUEUE_REMOVING_EVENTS: Final = frozenset({EventKind.PURGED, EventKind.QUEUE_SET, EventKind.QUEUE_RESUMED})
 """The events after which a queue may no longer exist."""
 
-_DEAD: Final = int(EventKind.DEAD)
-_EVENT_NAMES: Final = {int(kind): kind.name.lower() for kind in EventKind}
+_CREATED, _COMPLETED = int(EventKind.CREATED), int(EventKind.COMPLETED)
+_RARE_EVENTS: Final = QUEUE_REMOVING_EVENTS.union(QUEUE_EVENTS, [EventKind.DEAD])
+_TASK_EVENT_NAMES: Final = {
+    int(kind): kind.name.lower() for kind in EventKind if kind not in QUEUE_EVENTS and kind not in GROUP_EVENTS
+}
 
 
 @attrs.define
@@ -47,12 +50,10 @@ class Counters:
 
     def count(self, queue: str, kind: int, count: int) -> None:
         """Add task events of one kind to a queue's counters, and to the totals of crashes and stale results."""
-        if kind in QUEUE_EVENTS or kind in GROUP_EVENTS:
-            return  # Only task events are counted.
         events = self.events.get(queue)
         if events is None:
             events = self.events[queue] = {}
-        name = _EVENT_NAMES[kind]
+        name = _TASK_EVENT_NAMES[kind]
         events[name] = events.get(name, 0) + count
         # A task counts as crashed when its lease expires.
         if kind == EventKind.CRASHED:
@@ -153,24 +154,36 @@ class Statistics:
 
     def on_applied(self, applied: ApplyResult) -> None:
         """Count the events of an applied entry, and drop the counters of queues that no longer exist."""
-        machine, maybe_removed = self._applier.machine, set()
         counts = applied.events.count_by_kind_and_queue()
         self.timeseries.record(applied.time_ms, counts)
-        self.counters.key_values.record(applied.time_ms, applied.key_value_byte_ms, counts)
-        self.run_times.sample(applied.events.runs)
-        self.completions.record(applied)
-        if any(kind in QUEUE_EVENTS for kind, _queue in counts):
-            self._add_queue_chart_markers(applied)
+        usage = self.counters.key_values.record(applied.time_ms, applied.key_value_byte_ms)
+        has_completions = has_rare_events = False
         for (kind, queue), count in counts.items():
+            if kind == _CREATED:
+                usage.created += count
+            elif kind == _COMPLETED:
+                usage.completed += count
+                has_completions = True
+            elif kind in _RARE_EVENTS:
+                has_rare_events = True
             # Only the leader counts, so that the sum over all nodes counts each event once.
-            if self._router.is_serving:
-                self.counters.count(machine.queue_name(queue), kind, count)
-                if kind == _DEAD and (rollbacks := count_rollbacks(self._applier.txn, applied, queue)):
-                    self.counters.count_rollbacks(machine.queue_name(queue), rollbacks)
-            if kind in QUEUE_REMOVING_EVENTS:
-                maybe_removed.add(queue)
-        for queue in maybe_removed:
-            if not queries.has_queue(self._applier.txn, queue):
+            if self._router.is_serving and kind in _TASK_EVENT_NAMES:
+                self.counters.count(self._applier.machine.queue_name(queue), kind, count)
+        self.completions.record(applied.time_ms, applied.events.runs if has_completions else ())
+        if has_completions:
+            self.run_times.sample(applied.events.runs)
+        if has_rare_events:
+            self._on_rare_events(applied, counts.keys())
+
+    def _on_rare_events(self, applied: ApplyResult, kinds_and_queues: Collection[tuple[int, int]]) -> None:
+        machine, txn = self._applier.machine, self._applier.txn
+        if any(kind in QUEUE_EVENTS for kind, _queue in kinds_and_queues):
+            self._add_queue_chart_markers(applied)
+        for kind, queue in kinds_and_queues:
+            if kind == EventKind.DEAD and self._router.is_serving and (count := count_rollbacks(txn, applied, queue)):
+                self.counters.count_rollbacks(machine.queue_name(queue), count)
+        for kind, queue in kinds_and_queues:
+            if kind in QUEUE_REMOVING_EVENTS and not queries.has_queue(txn, queue):
                 self.counters.events.pop(machine.queue_name(queue), None)
 
     def _add_queue_chart_markers(self, applied: ApplyResult) -> None:

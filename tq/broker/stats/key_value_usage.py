@@ -4,20 +4,18 @@ The unit is bytes multiplied by seconds. Multiplied by a task rate, it gives the
 for any mix of sizes and expiry times.
 """
 
-from collections.abc import Mapping
 from typing import Final
 
 import attrs
 
 from tq import limits
-from tq.model.enums import EventKind
 
 WINDOW_MS_MIN: Final = limits.HOUR_MS
 WINDOW_TASKS_MIN: Final = 100
 
 
 @attrs.define
-class _Window:
+class Window:
     start_ms: int
     byte_ms: int = 0
     created: int = 0
@@ -32,8 +30,8 @@ class KeyValueUsage:
     """The usage in the last complete window, so that the forecast follows a change of the expiry time."""
 
     def __init__(self) -> None:
-        self._current: _Window | None = None
-        self._complete: _Window | None = None
+        self._current: Window | None = None
+        self._complete: Window | None = None
 
     @property
     def byte_seconds_per_task(self) -> int:
@@ -43,15 +41,11 @@ class KeyValueUsage:
             return 0
         return max(0, window.byte_ms) // (1000 * window.tasks)
 
-    def record(self, time_ms: int, byte_ms: int, counts: Mapping[tuple[int, int], int]) -> None:
-        """Add an applied entry, whose events are counted by kind and queue."""
+    def record(self, time_ms: int, byte_ms: int) -> Window:
+        """Add an applied entry, and return the window in which to count its tasks."""
         window = self._current
         if window is None or (time_ms - window.start_ms >= WINDOW_MS_MIN and window.tasks >= WINDOW_TASKS_MIN):
             self._complete = window
-            self._current = window = _Window(time_ms)
+            self._current = window = Window(time_ms)
         window.byte_ms += byte_ms
-        for (kind, _queue), count in counts.items():
-            if kind == EventKind.CREATED:
-                window.created += count
-            elif kind == EventKind.COMPLETED:
-                window.completed += count
+        return window

@@ -5,12 +5,13 @@ usual. Completed tasks can be purged immediately, so each node notes in memory w
 """
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from tq import limits
 from tq.model.enums import EventKind
 from tq.statemachine.apply import StateMachine
+from tq.statemachine.event_batch import EventRun
 from tq.statemachine.results import ApplyResult
 from tq.statemachine.tasks.task import read_task
 from tq.statemachine.views.failures import FailureGroup, has_chosen_rollback
@@ -39,12 +40,12 @@ class Completions:
         self._since_ms: int | None = None  # The time of the first entry that it has seen.
         self._last_ms: dict[int, int] = {}
 
-    def record(self, applied: ApplyResult) -> None:
+    def record(self, time_ms: int, runs: Iterable[EventRun]) -> None:
         if self._since_ms is None:
-            self._since_ms = applied.time_ms
-        for run in applied.events.runs:
+            self._since_ms = time_ms
+        for run in runs:
             if run.kind == _COMPLETED:
-                self._last_ms[run.type] = applied.time_ms
+                self._last_ms[run.type] = time_ms
 
     def prune(self, now_ms: int) -> None:
         """Forget the completions that are no longer recent."""

@@ -35,6 +35,7 @@ The base entry precedes the segment's first record. It is in the previous segmen
 import struct
 from array import array
 from collections.abc import Iterable
+from functools import cached_property
 
 import attrs
 from crc32c import crc32c
@@ -75,12 +76,12 @@ class SegmentHeader:
     base_term: int
     salt: bytes
 
-    @property
+    @cached_property
     def mark(self) -> bytes:
         """The bytes that start every record of this segment."""
         return self.salt[:MARK_BYTES]
 
-    @property
+    @cached_property
     def seed(self) -> int:
         """The initial checksum value for the records of this segment."""
         return crc32c(self.salt)

@@ -9,7 +9,7 @@ from tq.broker.leader import pipeline
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsupported
 from tq.model import cbor
 from tq.statemachine.commands import Op, QueueSet, SessionClose, SessionOpen
-from tq.statemachine.log_formats import FORMAT
+from tq.statemachine.log_formats import FORMAT, OLDEST_LIVE
 
 
 @pytest.fixture
@@ -325,7 +325,7 @@ def test_entry_has_the_format_of_the_state_unless_it_needs_a_newer_one(rig, next
 
 
 def test_commands_wait_for_the_guard_against_old_nodes(rig):
-    rig.gate.is_open = False
+    rig.gate.is_open, rig.gate.entry_format = False, OLDEST_LIVE
     rig.give(0)
     rig.proposer.before_turn()
     assert (rig.log.entries, rig.answers) == ([], [])
