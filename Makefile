@@ -152,10 +152,13 @@ mutants: $(INSTALLED)  ## break a copy of the code with each mutation, and requi
 	$(BIN)/python -m tests.tools.mutants $(if $(ONLY),--only "$(ONLY)") $(if $(SEARCH),--search) $(if $(QUICK),--quick)
 
 ## Measure
-.PHONY: bench bench-sweep bench-docs bench-peers
+.PHONY: bench bench-counts bench-sweep bench-docs bench-peers
 
 bench: $(INSTALLED_TQ)  ## run the benchmarks once [NODES=3]
 	$(BIN)/tq bench --nodes $(NODES)
+
+bench-counts: $(INSTALLED)  ## count the bytecode instructions of one task by process and package, and those of the previous release [NODES=3]
+	$(BIN)/python -m tests.tools.bytecodes --nodes $(NODES) --previous --cpu --layers
 
 bench-sweep: $(INSTALLED)  ## compare each feature's cost with the previous release [NODES=3] [SYNC_MS=2] [ROUNDS=7] [ONLY=pattern]
 	$(BIN)/python -m tests.tools.sweep --nodes $(NODES) $(if $(SYNC_MS),--sync-ms $(SYNC_MS)) \

@@ -6,13 +6,29 @@ Work that has only moved shows in the other columns: after the response, into ti
 import argparse
 import tempfile
 from collections import Counter
+from contextlib import closing
+from itertools import islice
 from pathlib import Path
 from statistics import mean, median
 
 from tests.integration.upgrade.released import PREVIOUS, ROOT, install
-from tests.tools.bytecodes.measure import OPERATIONS, cheapest, measure
+from tests.tools.bytecodes.measure import OPERATIONS, take_samples
 
 COLUMNS = ("Instructions", "After the last send", "Mean with timers", "Calls of C code", "CPU time (µs)")
+
+
+def measure(source, nodes, count, *, counting=True):
+    """Return lists of samples by operation and process."""
+    results = {operation: {} for operation in OPERATIONS}
+    with closing(take_samples(source, nodes, counting=counting)) as rounds:
+        for samples in islice(rounds, count):
+            for (operation, name), sample in samples.items():
+                results[operation].setdefault(name, []).append(sample)
+    return results
+
+
+def cheapest(samples):
+    return min(samples, key=lambda sample: sample.instructions.total())
 
 
 def summarize(counted, timed):
@@ -48,12 +64,10 @@ def main():
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         sources = [ROOT, *([install(Path(folder), PREVIOUS.commit)] if arguments.previous else [])]
-        runs = [
-            (measure(source, arguments.nodes), measure(source, arguments.nodes, 300, False) if arguments.cpu else {})
-            for source in sources
-        ]
+        counted = [measure(source, arguments.nodes, 50) for source in sources]
+        timed = [measure(source, arguments.nodes, 300, counting=False) if arguments.cpu else {} for source in sources]
     for operation, title in OPERATIONS.items():
-        releases = [(counts[operation], times.get(operation, {})) for counts, times in runs]
+        releases = [(counts[operation], times.get(operation, {})) for counts, times in zip(counted, timed, strict=True)]
         names = [name for name, samples in releases[0][0].items() if cheapest(samples).instructions]
         rows = [(name, [summarize(counts[name], times.get(name)) for counts, times in releases]) for name in names]
         print_table([title, *COLUMNS[: None if arguments.cpu else -1]], rows)

@@ -1,7 +1,8 @@
 """Runs tasks one at a time through real processes, and records what each operation costs each process.
 
 An operation lasts until every thread of every process is idle again, so it includes the work after a response. Timers
-can only add instructions, so the cheapest of several samples does not depend on the speed or the load of the machine.
+can only add instructions, so the cheapest of enough samples does not depend on the machine. With several nodes, it
+usually includes some heartbeats.
 """
 
 import os
@@ -13,6 +14,7 @@ import time
 from array import array
 from collections import Counter
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import count
 from pathlib import Path
 
 import attrs
@@ -25,7 +27,7 @@ TASKS = "tests.tools.bytecodes.tasks"
 OPERATIONS = {"submission": "A submission", "start": "A submission and its start", "result": "The outcome and result"}
 # A slow sync would otherwise move the later ones to a thread.
 SETTINGS = {"limits": {"disk_free_min_bytes": 0}, "storage": {"sync": "inline"}}
-WARM_UP_SAMPLES = 20
+WARM_UP_SAMPLES = 5
 TIMEOUT_S = 120
 
 
@@ -73,25 +75,21 @@ class Observed:
         return sample
 
 
-def measure(source=ROOT, nodes=1, samples=30, counting=True):
-    """Return the samples of the tq in ``source``, by operation and process. Counting distorts their CPU times."""
-    results = {operation: {} for operation in OPERATIONS}
+def take_samples(source=ROOT, nodes=1, *, counting=True):
+    """Yield samples of the tq in ``source`` by operation and process, forever. Counting distorts their CPU times."""
     with start_system(source, nodes, counting) as (processes, perform):
-        for number in range(-WARM_UP_SAMPLES, samples):
+        for number in count(-WARM_UP_SAMPLES):
             if number == -2 and counting:
                 for process in processes.values():
                     os.kill(process.pid, signal.SIGPROF)
+            readings = {}
             for operation in OPERATIONS:
                 before = read_when_idle(processes)
                 perform(operation)
                 after = read_when_idle(processes)
-                for name, process in processes.items() if number >= 0 else ():
-                    results[operation].setdefault(name, []).append(process.subtract(after[name], before[name]))
-    return results
-
-
-def cheapest(samples):
-    return min(samples, key=lambda sample: sample.instructions.total())
+                readings |= {(operation, name): (each, after[name], before[name]) for name, each in processes.items()}
+            if number >= 0:
+                yield {key: process.subtract(after, before) for key, (process, after, before) in readings.items()}
 
 
 def read_when_idle(processes):
@@ -128,9 +126,8 @@ def start_system(source, nodes, counting):
         start_all(brokers)
         leader, *followers = sorted(brokers, key=lambda broker: not broker.is_leader())
         environ["TQ_BROKERS"] = leader.address
-        worker = sandbox.process(
-            "worker", [*command("worker", "tq"), "worker", TASKS, "-q", "default"], environ=environ
-        )
+        argv = [*command("worker", "tq"), "worker", TASKS, "--queues", "default"]
+        worker = sandbox.process("worker", argv, environ=environ)
         worker.start()
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
         client = subprocess.Popen(command("client", TASKS), cwd=folder, env=os.environ | environ, **pipes)

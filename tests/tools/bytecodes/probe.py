@@ -12,7 +12,7 @@ import sys
 SLOTS = 1 << 15
 """The file has 64-bit integers: all instructions, those until the last send, and two for each function."""
 TOTAL, TOTAL_AT_SEND, FIRST_FUNCTION = range(3)
-SENDS = frozenset({"send", "sendall", "sendmsg"})
+SENDS = frozenset({"socket.send", "socket.sendall"})
 
 
 def install(path):
@@ -35,7 +35,7 @@ def install(path):
 
     def on_c_return(code, _offset, function, _argument):
         counts[(slots.get(id(code)) or add_slot(code)) + 1] += 1
-        if isinstance(function, type(len) | type(str.join)) and function.__name__ in SENDS:
+        if isinstance(function, type(len) | type(str.join)) and function.__qualname__ in SENDS:
             counts[TOTAL_AT_SEND] = counts[TOTAL]
 
     monitoring, events = sys.monitoring, sys.monitoring.events

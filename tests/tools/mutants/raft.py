@@ -253,14 +253,10 @@ MUTANTS = (
     ),
     mutant(
         "a single-node leader counts its unsynced entries",
+        ("node.py", "return not (journal.needs_sync or journal.is_syncing) or (", "return True or ("),
         (
             "node.py",
-            "return allows_unsynced or (not self.journal.needs_sync and not self.journal.is_syncing)",
-            "return True",
-        ),
-        (
-            "node.py",
-            "commit_index = min(syncobj.commit_index, journal.durable_index)",
+            "commit_index = min(syncobj.commit_index, self.journal.durable_index)",
             "commit_index = syncobj.commit_index",
         ),
     ),
@@ -268,7 +264,7 @@ MUTANTS = (
         "entries are applied before the local sync",
         (
             "node.py",
-            "commit_index = min(syncobj.commit_index, journal.durable_index)",
+            "commit_index = min(syncobj.commit_index, self.journal.durable_index)",
             "commit_index = syncobj.commit_index",
         ),
     ),
@@ -373,10 +369,10 @@ MUTANTS = (
         "the installation marker is removed before the store has the snapshot",
         (
             "commit_queue.py",
-            "        if self.pending_snapshot is not None or is_next_entry_compacted",
+            "        if is_next_entry_compacted or self.pending_snapshot is not None",
             "        if self.pending_snapshot is not None:\n"
             "            self.on_snapshot_installed()\n"
-            "        if self.pending_snapshot is not None or is_next_entry_compacted",
+            "        if is_next_entry_compacted or self.pending_snapshot is not None",
         ),
     ),
     mutant(
@@ -432,8 +428,8 @@ MUTANTS = (
         ),
         (
             "node.py",
-            "            self._proposals.on_committed(commit_index)\n",
-            "            self._proposals.on_committed(commit_index)\n            self._apply_membership()\n",
+            "        self._proposals.on_committed(commit_index)\n",
+            "        self._proposals.on_committed(commit_index)\n        self._apply_membership()\n",
         ),
     ),
     mutant(
@@ -523,8 +519,8 @@ MUTANTS = (
         "only the admitting leader promotes a data directory",
         (
             "node.py",
-            "        if not self.membership.is_stable:\n            self._reconcile_membership",
-            "        if not self.membership.is_stable and self.journal.term_at(self.membership.list_index) == "
+            "        if not membership.is_stable:\n            self._reconcile_membership",
+            "        if not membership.is_stable and self.journal.term_at(self.membership.list_index) == "
             "self.term:\n"
             "            self._reconcile_membership",
         ),
@@ -605,13 +601,7 @@ MUTANTS = (
     ),
     mutant(
         "the first expansion of a single node is sent before it is synced",
-        (
-            "node.py",
-            "allows_unsynced = (\n"
-            "            not self.membership.is_only_voter and self.journal.durable_index >= "
-            "self._first_expansion_index",
-            "allows_unsynced = (not self.membership.is_only_voter",
-        ),
+        ("node.py", " and journal.durable_index >= self._first_expansion_index", ""),
     ),
     mutant(
         "a single node grows to three voters through two",

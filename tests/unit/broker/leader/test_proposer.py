@@ -331,4 +331,4 @@ def test_commands_wait_for_the_guard_against_old_nodes(rig):
     assert (rig.log.entries, rig.answers) == ([], [])
     rig.gate.is_open = True
     rig.proposer.before_turn()
-    assert len(rig.log.commands(0)) == 1
+    assert len(cbor.loads_entry(rig.log.entries[0])[2]) == 1
