@@ -6,11 +6,12 @@ from tests.simulation.cluster.scripting import ScriptClient, assert_replicas_equ
 from tests.unit.broker.rig import task
 from tq.broker.cluster.format_gate import FormatGate
 from tq.broker.cluster.status_fanout import RESPONSE_TIMEOUT_MS, StatusFanout
-from tq.broker.leader.proposer import Proposer
+from tq.broker.leader import proposer
 from tq.model import cbor
 from tq.protocol import messages as m
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.cluster import SimCluster
+from tq.statemachine.apply import encode_entry
 from tq.statemachine.log_formats import OLDEST_LIVE
 
 pytestmark = pytest.mark.usefixtures("quiet")
@@ -43,7 +44,9 @@ def test_leader_writes_nothing_until_the_reports_arrive(monkeypatch):
 
 
 def test_simulator_detects_a_leader_that_serves_an_old_state(monkeypatch):
-    monkeypatch.setattr(Proposer, "_format_for", lambda _self, _commands: OLDEST_LIVE - 1)
+    monkeypatch.setattr(
+        proposer, "encode_entry", lambda time_ms, commands, _: encode_entry(time_ms, commands, OLDEST_LIVE - 1)
+    )
     cluster = SimCluster(1)
     cluster.start_all()
     with pytest.raises(InvariantViolation, match=f"format {OLDEST_LIVE - 1}"):

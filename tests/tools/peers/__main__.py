@@ -33,7 +33,7 @@ PARTS = {
     "steps": (measure.table, (str(restate.PROGRAM),)),
     "embedded": (embedded.table, ()),
     "map": (many_inputs.table, ()),
-    "startup": (startup.table, ()),
+    "startup": (startup.table, ("redis-server",)),
 }
 """Each part's function, and the programs that it needs."""
 

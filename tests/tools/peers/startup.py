@@ -1,4 +1,4 @@
-"""Compares the time that a new process needs before it can submit tasks."""
+"""Compares the time that a new process needs to submit its first task."""
 
 import os
 import subprocess
@@ -9,9 +9,10 @@ from importlib.metadata import version
 
 from tests.tools.peers import rounds
 from tests.tools.peers.common import tq
+from tests.tools.peers.tasks import redis
 from tq.devserver.processes import Sandbox
 
-TQ, CELERY = "tq, including one submission", "Celery, without a submission"
+TQ, CELERY = "tq", "Celery, Redis with fsync"
 PROGRAMS = {
     TQ: """
 from tq import App
@@ -21,17 +22,26 @@ def double(number: int) -> int: ...
 double.submit(1)
 """,
     CELERY: """
+import os
 from celery import Celery
-app = Celery("peers")
+app = Celery("peers", broker=os.environ["REDIS_URL"])
+@app.task(name="double")
+def double(number): ...
+double.delay(1)
 """,
 }
 TIMED = "import time\nstarted = time.perf_counter()\n{}\nprint((time.perf_counter() - started) * 1000)"
 
 
 def table(_only: str, round_count: int) -> Iterator[str]:
-    """Yield the time to import each library and create an app, with compiled bytecode."""
+    """Yield the time to import each library, create an app and submit a task, with compiled bytecode."""
     with Sandbox("tq-peers-") as sandbox:
-        environ = {**os.environ, "TQ_BROKERS": tq(sandbox, 1), "PYTHONDONTWRITEBYTECODE": ""}
+        environ = {
+            **os.environ,
+            "TQ_BROKERS": tq(sandbox, 1),
+            "REDIS_URL": redis(sandbox),
+            "PYTHONDONTWRITEBYTECODE": "",
+        }
         measurements = {name: partial(_measure, program, environ) for name, program in PROGRAMS.items()}
         for measure in measurements.values():
             measure()  # This compiles the modules.
