@@ -31,11 +31,11 @@ class EventBatch:
 
     def __init__(self) -> None:
         self.runs: list[EventRun] = []
-        self._open_run: Any = None  # The latest run of `add`, whose lists grow for as long as it is the last run.
+        self._open_run: EventRun | None = None  # The latest run of `add`. Its lists grow while it is the last run.
 
     def add(self, kind: int, id: bytes, queue: int, type_: int, fence: int, extra: object = None) -> None:
         """Add one event about task ``id``, with its fencing token and an optional detail that depends on ``kind``."""
-        run = self._open_run
+        run: Any = self._open_run
         if run is not None and run is self.runs[-1] and run.extra is extra and run[:3] == (kind, queue, type_):
             run.ids.append(id)
             run.fences.append(fence)

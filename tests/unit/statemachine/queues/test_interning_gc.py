@@ -29,6 +29,14 @@ def use_new_names(d: Driver, *ns: int) -> Any:
     return response
 
 
+def test_collected_names_can_be_used_again() -> None:
+    d = Driver()
+    use_new_names(d, 1, 2)
+    sweep(d)
+    assert d.submit(3, type="type-1", queue="queue-1") == [0]
+    assert d.machine.name_counts == {"queues": 2, "types": 2}
+
+
 def test_collecting_names_frees_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "NAMES_MAX", 5)
     d = Driver()

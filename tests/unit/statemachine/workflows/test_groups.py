@@ -16,7 +16,9 @@ from tq.model.enums import Feature, Outcome, State, SubmitOutcome
 from tq.model.positions import GRANT_INPUTS
 from tq.model.task_spec import ON_DONE, Spec, encode
 from tq.statemachine import commands as c
+from tq.statemachine.attempts import claim, report
 from tq.statemachine.commands import Timer
+from tq.statemachine.tasks import submit
 from tq.statemachine.views import queries
 from tq.statemachine.workflows import group
 
@@ -41,6 +43,26 @@ def build_group(d: Driver, id: bytes, numbers: range) -> None:
 def counts(d: Driver, id: bytes = GROUP) -> dict[str, int]:
     members: dict[str, int] = queries.get_task(d.txn, id, 0)["members"]
     return members
+
+
+@pytest.mark.parametrize("options", [{}, {"timeout_ms": 60_000}])
+@pytest.mark.parametrize("last_outcome", [(Outcome.COMPLETE, ["t", b""]), (Outcome.RELEASE, None)])
+def test_members_agree_on_bulk_and_general_paths(options, last_outcome, monkeypatch) -> None:
+    def run() -> list[object]:
+        d = Driver()
+        d.open_session()
+        row = [GROUP, "many", None, [id_of(1), id_of(3)], [id_of(2)]]
+        submitted = d.apply(c.SubmitGroups(specs(range(4), **options), [row], None)), d.digest()
+        claimed = d.apply(c.Claim(SESSION, 1, [], 4)), d.digest()
+        items = [[id, fence, Outcome.COMPLETE, ["t", b"r"]] for id, fence, _session in claimed[0].granted]
+        items[-1][2:] = last_outcome
+        return [submitted, claimed, d.apply(c.Report(SESSION, items, 5)), d.digest()]
+
+    bulk = run()
+    monkeypatch.setattr(submit, "_match_templates", lambda *_args: None)
+    for module in (claim, report):
+        monkeypatch.setattr(module, "_parse_header_class", lambda *_args: None)
+    assert bulk == run()
 
 
 def test_group_operations_run_in_slices() -> None:
