@@ -7,7 +7,7 @@ took 5% of a broker's time.
 
 from collections.abc import Iterator, Sequence
 from itertools import repeat
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 EventRow = tuple[int, bytes, int, int, int, object]
 """One event as ``(kind, id, queue number, type number, fence, extra)``. See ``results.ApplyResult``."""
@@ -35,10 +35,10 @@ class EventBatch:
 
     def add(self, kind: int, id: bytes, queue: int, type_: int, fence: int, extra: object = None) -> None:
         """Add one event about task ``id``, with its fencing token and an optional detail that depends on ``kind``."""
-        run: Any = self._open_run
+        run = self._open_run
         if run is not None and run is self.runs[-1] and run.extra is extra and run[:3] == (kind, queue, type_):
-            run.ids.append(id)
-            run.fences.append(fence)
+            run.ids.append(id)  # type: ignore[attr-defined]
+            run.fences.append(fence)  # type: ignore[union-attr]
         else:
             self._open_run = EventRun(kind, queue, type_, extra, [id], [fence])
             self.runs.append(self._open_run)
