@@ -1,11 +1,11 @@
 """The results and errors that a task receives from its dependencies."""
 
-import uuid
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import attrs
 
+from tq.client.ids import to_text
 from tq.errors import RemoteError
 from tq.model.enums import GROUP, final_error
 from tq.protocol.grants import InputsPage
@@ -63,9 +63,7 @@ class Inputs:
         parameter_index, id, state, content_type, result, error, *_depth = row
         # A parent that has been retried since it ended may have no error.
         remote_error = None if state == "completed" else RemoteError(*(error or final_error(state)))
-        return Parent(
-            str(uuid.UUID(bytes=id)), state, result, content_type or "", remote_error, self.parameters[parameter_index]
-        )
+        return Parent(to_text(id), state, result, content_type or "", remote_error, self.parameters[parameter_index])
 
     def set_all_rows(self, rows: Rows) -> None:
         """Replace the result rows with the complete list, and clear the cursor, because no page is left to fetch."""
