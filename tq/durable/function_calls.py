@@ -27,6 +27,7 @@ from tq.durable.replay.sequencer import CHECK
 from tq.durable.replay.step_log import StepLog
 from tq.durable.replay.warnings import warn_vanished_error
 from tq.durable.retries import may_resume
+from tq.model.step_record import EMPTY_ROW
 from tq.util.event_loop import current_loop_task
 from tq.verdicts import Fatal, Stopped, deciding, parts_of
 lazy from tq.durable.replay.interrupter import Interrupter
@@ -41,6 +42,8 @@ Function = Callable[[Any], Any]
 
 def call_function(context: DurableContext, function: Function, give_up_on: Any) -> Any:
     """Return the result of a ``def`` task's function. Raises ``Stopped`` if the task is paused or has unwound."""
+    if _begin_history(log := context.ensure_step_log()):
+        log.writer.flush()
     run = _Run(context, function, give_up_on)
     while True:
         log = context.ensure_step_log()
@@ -61,6 +64,8 @@ def call_function(context: DurableContext, function: Function, give_up_on: Any) 
 
 async def acall_function(context: DurableContext, function: Function, give_up_on: Any) -> Any:
     """Like ``call_function``, for an ``async def`` function."""
+    if _begin_history(log := context.ensure_step_log()):
+        await log.writer.aflush()
     run = _Run(context, function, give_up_on)
     run.findings.rehearse_alongside = run.rehearse_alongside
     while True:
@@ -80,6 +85,17 @@ async def acall_function(context: DurableContext, function: Function, give_up_on
         log.write_notes()
         await log.writer.aflush()
         run.replace(log)
+
+
+def _begin_history(log: StepLog) -> bool:
+    """Write a first record if the task has a deadline and no history, and return whether it did.
+
+    The broker unwinds only a task that has a history, and accepts no record after the deadline.
+    """
+    if log.context.deadline is None or log.children is None or log.writer.next_unsent_number or log.is_dry_run:
+        return False
+    log.append(EMPTY_ROW, continues=False)
+    return True
 
 
 class _Ending:

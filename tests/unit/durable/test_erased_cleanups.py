@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 import trio
 
-from tq import App, Fatal, InvalidState, Retry, WaitTimeout, sleep, step
+from tq import App, Fatal, InvalidState, Retry, WaitTimeout, current, sleep, step
 from tq.testing import memory_broker
 
 DAY = 86_400
@@ -282,3 +282,26 @@ def test_block_of_a_task_without_tags_runs_if_it_is_cancelled_before_its_first_s
     handle = order.submit()
     broker.advance(1)
     assert (handle.cancel(wait=600), shop.log) == ("cancelled", ["refund"])
+
+
+@pytest.mark.parametrize("runtime", ["def", "asyncio", "trio"])
+def test_block_runs_if_the_deadline_passes_before_the_first_step(broker, runtime):
+    shop = Shop("asyncio" if runtime == "def" else runtime)
+
+    def blocking_order() -> None:
+        try:
+            current().wait_cancelled(3600)
+        finally:
+            shop.refund()
+
+    async def order() -> None:
+        try:
+            await (asyncio if runtime == "asyncio" else trio).Event().wait()
+        finally:
+            await shop.arefund()
+
+    task = shop.app.durable_task(name="order", deadline=10)(blocking_order if runtime == "def" else order)
+    broker.run(shop.app)
+    handle = task.submit()
+    broker.advance(600)
+    assert (handle.status().state, shop.log) == ("dead", ["refund"])
