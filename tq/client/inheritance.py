@@ -6,9 +6,9 @@ from typing import Any, Final
 
 import attrs
 
-from tq.client.task_records import TaskSpec
+from tq.client.task_records import Debounce, TaskSpec
 from tq.errors import InvalidRequest
-from tq.model.owners import CLEANUP_TAG, OWNER_PREFIX, SEVERAL_OWNERS_TAG, SHARED_TAG, owner_of
+from tq.model.owners import CLEANUP_TAG, COMPENSATION_TAG, OWNER_PREFIX, SEVERAL_OWNERS_TAG, SHARED_TAG, owner_of
 from tq.runtime.finally_blocks import is_in_finally
 from tq.runtime.frames import current_frames, module_of
 from tq.util.libraries import list_hooks
@@ -21,7 +21,26 @@ _OUTSIDE_TASK: Final = ("tq.app.invoke", "tq.worker.executors", "asyncio.events"
 
 
 def inherit(specs: list[TaskSpec], context: Any, *, may_be_cleanup: bool = True) -> list[TaskSpec]:
-    """Return the tasks that the running task with this ``context`` is creating, with their inherited tags.
+    """Return the tasks that the running task with this ``context`` is creating, with their inherited tags."""
+    specs = _inherit_owner(specs, context, may_be_cleanup=may_be_cleanup)
+    if COMPENSATION_TAG in context.inherited_tags and may_be_cleanup and not context.side_state.omits_marks:
+        return [_mark_compensation(spec) for spec in specs]
+    return specs
+
+
+def _mark_compensation(spec: TaskSpec) -> TaskSpec:
+    if spec.unique is None or isinstance(spec.unique, Debounce) or not _has_valid_tags(spec):
+        return spec
+    return attrs.evolve(spec, tags=[*[tag for tag in spec.tags if tag != COMPENSATION_TAG], COMPENSATION_TAG])
+
+
+def _has_valid_tags(spec: TaskSpec) -> bool:
+    """Return whether tags can be added to the task. Encoding reports the error otherwise."""
+    return isinstance(spec.tags, Iterable) and not isinstance(spec.tags, str)
+
+
+def _inherit_owner(specs: list[TaskSpec], context: Any, *, may_be_cleanup: bool) -> list[TaskSpec]:
+    """Add the caller's owner, and the marks that spare a task from a cancellation by tag or owner.
 
     A task without an owner or tags stays unchanged, because no filter by tag can select it.
     """
@@ -72,8 +91,8 @@ def wrap_for_thread[T](submit: Callable[[], T]) -> Callable[[], T]:
 
 
 def _inherit(spec: TaskSpec, caller_owner: str | None, *, is_cleanup: bool, is_shared: bool) -> TaskSpec:
-    if isinstance(spec.tags, str) or not isinstance(spec.tags, Iterable):
-        return spec  # Encoding reports the error.
+    if not _has_valid_tags(spec):
+        return spec
     tags, owner, marks = list(spec.tags), spec.owner, [CLEANUP_TAG] * is_cleanup
     has_owner_tag = any(isinstance(tag, str) and tag.startswith(OWNER_PREFIX) for tag in tags)
     if owner is ... and not has_owner_tag and caller_owner is not None:

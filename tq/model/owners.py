@@ -1,7 +1,7 @@
 """A task's *owner*, such as a tenant, which is stored as the tag ``tq-owner:NAME``.
 
-That tag, ``CLEANUP_TAG`` and ``SHARED_TAG`` are the *inherited tags*. They describe the caller instead of the call, so
-a task passes them on to the tasks that it creates, and repeated submissions are compared without them.
+That tag and ``MARK_TAGS`` are the *inherited tags*. They describe the caller instead of the call, so a task passes them
+on to the tasks that it creates, and repeated submissions are compared without them.
 """
 
 from collections.abc import Container, Iterable, Sequence
@@ -18,7 +18,9 @@ CLEANUP_TAG: Final = "tq-cleanup"
 """On a task that a compensation, a hook, a ``finally`` block or a context manager's exit has created."""
 SHARED_TAG: Final = "tq-shared"
 """On a task that the broker has returned to another owner's call."""
-MARK_TAGS: Final = (CLEANUP_TAG, SHARED_TAG)
+COMPENSATION_TAG: Final = "tq-compensation"
+"""On a task with a unique key that a compensation has created, so that no newer submission cancels it."""
+MARK_TAGS: Final = (CLEANUP_TAG, SHARED_TAG, COMPENSATION_TAG)
 SEVERAL_OWNERS_TAG: Final = OWNER_PREFIX
 """What a batch passes on if the owners of its items differ. No task can inherit it."""
 
@@ -52,7 +54,10 @@ def is_inherited(tag: str) -> bool:
 
 def list_passed_on(tags: Iterable[str], headers: Container[str]) -> tuple[str, ...]:
     """Return the tags that a task passes on to the tasks that it creates."""
-    inherited = tuple(filter(is_inherited, tags))
+    # Only a compensation itself passes on its tag. A loop that it has started could otherwise never be superseded.
+    inherited = tuple(tag for tag in tags if is_inherited(tag) and tag != COMPENSATION_TAG)
+    if STEP_HEADER in headers:
+        inherited += (COMPENSATION_TAG,)
     return (*inherited, CLEANUP_TAG) if CLEANUP_TAG not in inherited and is_cleanup((), headers) else inherited
 
 

@@ -144,6 +144,39 @@ def test_task_that_a_compensation_awaits_is_not_cancelled(broker, route):
     assert (done, saga.explain().facts["cleanup"]) == (["undo", "newer"], "complete")
 
 
+@pytest.mark.parametrize("kind", ["task", "durable_task"])
+@pytest.mark.parametrize("owner", [None, "acme"])
+def test_task_that_a_compensation_submits_in_a_step_is_not_cancelled(broker, kind, owner):
+    app, done = App(), []
+    note = step(name="note")(lambda text: done.append(text))
+
+    @app.durable_task(name="restock", unique=NEWEST)
+    def restock(name: str) -> None:
+        sleep(100)
+        note(name)
+
+    def request() -> str:
+        return restock.submit("undo").id
+
+    body = request if kind == "task" else step(name="request")(request)
+    reserve = step(name="reserve", undo=getattr(app, kind)(name="release")(lambda: body()))(lambda: None)
+
+    @app.durable_task(name="order", owner=owner)
+    def order() -> None:
+        reserve()
+        raise Fatal("declined")
+
+    broker.run(app)
+    order.submit()
+    broker.advance(10)
+    restock.submit("outdated")
+    restock.submit("newer")
+    broker.advance(150)
+    assert done == ["undo"]
+    broker.advance(100)
+    assert done == ["undo", "newer"]
+
+
 def test_replayed_submission_does_not_cancel_its_successor(broker):
     documents, runs = Documents(), []
 
