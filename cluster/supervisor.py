@@ -60,7 +60,7 @@ class _Supervisor:
     async def run(self) -> None:
         with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
             async with trio.open_nursery() as processes:
-                await self._brokers.spawn(processes)
+                self._brokers.spawn(processes)
                 async with trio.open_nursery() as running:
                     running.start_soon(self._serve, processes, running.cancel_scope)
                     await anext(signals)
@@ -72,7 +72,7 @@ class _Supervisor:
         """Wait for the nodes and serve commands, or cancel ``running`` if a node exits first."""
         noticed_at = trio.current_time()
         while None in (await self._brokers.fetch_roles()).values():
-            if exited := [node.id for node in self._cluster.nodes if not self._brokers.get_process(node.id).is_alive]:
+            if exited := [node.id for node in self._cluster.nodes if not self._brokers.get_process(node.id).alive]:
                 self.start_error = f"{exited[0]} exited during startup. See the log above"
                 running.cancel()
             if trio.current_time() - noticed_at > NOTICE_S:
@@ -93,7 +93,7 @@ class _Supervisor:
             return "ready"
         if action == "status":
             return await self._describe()
-        if line == "start all" and all(self._brokers.get_process(node.id).is_alive for node in self._cluster.nodes):
+        if line == "start all" and all(self._brokers.get_process(node.id).alive for node in self._cluster.nodes):
             return "all nodes are already running"
         if action in ("kill", "start"):
             return await self._brokers.handle_command(processes, line)
@@ -103,9 +103,9 @@ class _Supervisor:
             return f"{name} was partitioned from the other nodes" if action == "cut" else f"{name} was reconnected"
         process = await self._brokers.find_running(name)
         if action == "stop":
-            await process.stop()
+            await process.shut_down()
             return f"{process.name} stopped"
-        process.send_signal(signal.SIGSTOP if action == "pause" else signal.SIGCONT)
+        (process.pause if action == "pause" else process.resume)()
         return f"{process.name} was {'paused' if action == 'pause' else 'resumed'}"
 
     def _set_partitioned(self, name: str, *, is_cut: bool) -> None:

@@ -10,7 +10,7 @@ import trio
 
 from tq import limits
 from tq.devserver.ports import HOST, PortReservations
-from tq.devserver.subprocesses import PrintLine, Subprocess
+from tq.devserver.supervised import PrintLine, SupervisedProcess
 from tq.errors import ConfigError
 
 PORT_STRIDE: Final = 10  # The nodes of a cluster use 7379, 7389, 7399 and so on.
@@ -105,7 +105,7 @@ class DevBrokers:
         environ: Mapping[str, str],
         log_level: str,
         print_line: PrintLine,
-        on_exit: Callable[[Subprocess, str], None] | None = None,
+        on_exit: Callable[[SupervisedProcess, str], None] | None = None,
         start_command: str = "tq dev --start",
     ) -> None:
         self._start_command = start_command
@@ -113,7 +113,7 @@ class DevBrokers:
         self._print_line = print_line
         self._is_cluster = len(nodes) > 1
         self._processes = {
-            addresses.name: Subprocess(
+            addresses.name: SupervisedProcess(
                 addresses.name,
                 broker_command(addresses, directory, log_level, is_cluster=self._is_cluster),
                 broker_environ(environ, addresses, is_cluster=self._is_cluster),
@@ -123,14 +123,14 @@ class DevBrokers:
             for addresses in nodes
         }
 
-    def _on_node_exit(self, process: Subprocess, description: str) -> None:
+    def _on_node_exit(self, process: SupervisedProcess, description: str) -> None:
         self._print_line(
             "dev", f"{process.name} {description}. Restart it with `{self._start_command} {process.name}`."
         )
 
-    async def spawn(self, nursery: trio.Nursery) -> None:
+    def spawn(self, nursery: trio.Nursery) -> None:
         for process in self._processes.values():
-            await process.start(nursery)
+            process.start_in(nursery)
 
     async def fetch_roles(self) -> dict[str, str | None]:
         """Return each broker's role, or None if it is not ready."""
@@ -138,12 +138,12 @@ class DevBrokers:
 
     async def start(self, nursery: trio.Nursery, shutdown_requested: trio.Event) -> bool:
         """Start all brokers, and return whether they became ready."""
-        await self.spawn(nursery)
+        self.spawn(nursery)
         with trio.move_on_after(READY_TIMEOUT_S):
             while not shutdown_requested.is_set():
                 if None not in (await self.fetch_roles()).values():
                     return True
-                if not any(process.is_alive for process in self._processes.values()):
+                if not any(process.alive for process in self._processes.values()):
                     return False
                 await trio.sleep(POLL_S)
             return False
@@ -156,19 +156,19 @@ class DevBrokers:
         action, _, name = line.partition(" ")
         if action == "kill":
             process = await self.find_running(name)
-            process.kill()
-            await process.wait()
+            process.kill_session()
+            await process.exited.wait()
             self._on_node_exit(process, "was killed")
             return f"{process.name} was killed with SIGKILL"
         stopped = [
             process
             for process in (self._processes.values() if name == ALL else [self.get_process(name)])
-            if not process.is_alive
+            if not process.alive
         ]
         if not stopped:
             raise ConfigError("all nodes are already running" if name == ALL else f"{name} is already running")
         for process in stopped:
-            await process.start(nursery)
+            process.start_in(nursery)
         names = " and ".join(process.name for process in stopped)
         with trio.move_on_after(READY_TIMEOUT_S):
             while None in [await _fetch_role(self._addresses[process.name]) for process in stopped]:
@@ -179,14 +179,14 @@ class DevBrokers:
             "Check that a majority of the nodes are running, and look for errors in their output."
         )
 
-    async def find_running(self, name: str) -> Subprocess:
+    async def find_running(self, name: str) -> SupervisedProcess:
         """Return a node by its name or as ``leader``. Raises ``ConfigError`` unless it is running."""
         process = self.get_process(await self.find_leader() if name == LEADER else name)
-        if not process.is_alive:
+        if not process.alive:
             raise ConfigError(f"{process.name} is not running. Start it with `{self._start_command} {process.name}`.")
         return process
 
-    def get_process(self, name: str) -> Subprocess:
+    def get_process(self, name: str) -> SupervisedProcess:
         if name not in self._processes:
             raise ConfigError(f"unknown node {name!r}. The nodes are {', '.join(self._processes)}.")
         return self._processes[name]
@@ -200,11 +200,11 @@ class DevBrokers:
     async def stop(self) -> None:
         async with trio.open_nursery() as nursery:
             for process in self._processes.values():
-                nursery.start_soon(process.stop)
+                nursery.start_soon(process.shut_down)
 
     def kill(self) -> None:
         for process in self._processes.values():
-            process.kill()
+            process.kill_session()
 
 
 def broker_command(addresses: NodeAddresses, directory: Path, log_level: str, *, is_cluster: bool = False) -> list[str]:

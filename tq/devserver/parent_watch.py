@@ -4,8 +4,7 @@ Each subprocess inherits the read end of a pipe that is never written to. The pi
 SIGKILL, and the subprocess then sends itself SIGTERM. The descriptor number is part of the command line, so that a
 worker which restarts with ``exec`` watches it again.
 
-Standard input is not used because handlers may read from it. ``PR_SET_PDEATHSIG`` is not used because it fires when the
-spawning thread exits, and trio spawns from a short-lived thread.
+Standard input is not used because handlers may read from it, and only Linux has ``PR_SET_PDEATHSIG``.
 """
 
 import atexit

@@ -1,8 +1,8 @@
 """Starts real brokers and workers on this machine, and makes sure that they are stopped.
 
-The benchmark, the demo, the torture run and the integration tests use this module. A ``Sandbox`` is a temporary
-directory with the processes that run in it. Leaving its ``with`` block kills them and deletes the directory, unless
-``keep`` was called. Each process has its own process group, so its children are killed too.
+``tq dev``, the benchmark, the demo, the torture run and the integration tests use this module. A ``Sandbox`` is a
+temporary directory with the processes that run in it. Leaving its ``with`` block kills them and deletes the directory,
+unless ``keep`` was called. Each process has its own process group, so its children are killed too.
 """
 
 import http.client
@@ -17,9 +17,9 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from types import FrameType, TracebackType
+from types import FrameType
 from typing import IO, Any, Self
 
 import psutil
@@ -40,10 +40,19 @@ class ProcessFailed(Exception):
     """A process exited unexpectedly or timed out. The message includes the end of its log."""
 
 
-def spawn(argv: Sequence[str], cwd: Path, env: Mapping[str, str], log: IO[bytes]) -> subprocess.Popen[bytes]:
+def spawn(
+    argv: Sequence[str], cwd: Path, env: Mapping[str, str], log: IO[bytes], pass_fds: Sequence[int] = ()
+) -> subprocess.Popen[bytes]:
     """Start a command in a new session, with its standard output and error in ``log``."""
     return subprocess.Popen(
-        argv, cwd=cwd, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+        argv,
+        cwd=cwd,
+        env=env,
+        stdin=subprocess.DEVNULL,
+        stdout=log,
+        stderr=log,
+        start_new_session=True,
+        pass_fds=pass_fds,
     )
 
 
@@ -63,7 +72,7 @@ class Process:
         self._folder = folder
         self.environ = {**os.environ, "PYTHONUNBUFFERED": "1", **(environ or {})}
         self._process: subprocess.Popen[bytes] | None = None
-        self._paused = self._is_group_killed = False
+        self._is_group_killed = False
 
     @property
     def pid(self) -> int:
@@ -81,10 +90,14 @@ class Process:
 
     def start(self) -> None:
         assert not self.alive, f"{self.name} is already running"
-        with self.log.open("ab") as log, defer_signals():
-            self._process = spawn(self.argv, self._folder, self.environ, log)
-        self._paused = self._is_group_killed = False
+        with defer_signals():
+            self._process = self._spawn()
+        self._is_group_killed = False
         self.starts += 1
+
+    def _spawn(self) -> subprocess.Popen[bytes]:
+        with self.log.open("ab") as log:
+            return spawn(self.argv, self._folder, self.environ, log)
 
     def kill(self) -> None:
         """Send SIGKILL and wait for the process to exit. Its children are not killed, as in a real crash."""
@@ -94,17 +107,15 @@ class Process:
 
     def pause(self) -> None:
         os.kill(self.pid, signal.SIGSTOP)
-        self._paused = True
 
     def resume(self) -> None:
         os.kill(self.pid, signal.SIGCONT)
-        self._paused = False
 
     def terminate(self) -> None:
         """Send SIGTERM without waiting."""
         os.kill(self.pid, signal.SIGTERM)
 
-    def wait(self, timeout: float) -> int:
+    def wait(self, timeout: float | None) -> int:
         """Wait for the process to exit and return its exit code. Raises ``ProcessFailed`` after ``timeout`` seconds."""
         assert self._process is not None
         try:
@@ -116,11 +127,10 @@ class Process:
 
     def stop(self, timeout: float = EXIT_SECONDS_MAX) -> int:
         """Send SIGTERM, wait for the process to exit, and return its exit code."""
-        if self._paused:
-            # A process that was paused with SIGSTOP cannot handle SIGTERM.
-            self.resume()
         if self.alive:
-            self.terminate()
+            with suppress(ProcessLookupError):  # Another thread that is waiting may have just seen the exit.
+                self.resume()  # A process that was paused with SIGSTOP cannot handle SIGTERM.
+                self.terminate()
         return self.wait(timeout)
 
     def kill_group(self) -> None:
@@ -213,10 +223,8 @@ class Broker(Process):
 
 def pause_while_alive(process: Process) -> None:
     """Wait for one polling interval, or less if the process exits."""
-    try:
+    with suppress(ProcessFailed):  # The process is still running, as expected.
         process.wait(POLL_SECONDS)
-    except ProcessFailed:
-        pass  # The process is still running, as expected.
 
 
 class Sandbox:
@@ -301,9 +309,7 @@ class Sandbox:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_exc_info: object) -> None:
         self.close()
 
 

@@ -22,13 +22,14 @@ from tq.devserver import control_socket
 from tq.devserver.brokers import DevBrokers, NodeAddresses, choose_addresses
 from tq.devserver.parent_watch import TEMPORARY_DIRECTORY_VARIABLE
 from tq.devserver.ports import HOST, PortReservations
-from tq.devserver.subprocesses import EXIT_FAILED, PrintLine, Subprocess
+from tq.devserver.supervised import PrintLine, SupervisedProcess
 from tq.errors import ConfigError
 from tq.util.app_loading import IS_DEV_VARIABLE
 
 __all__ = ["DevOptions", "Hooks", "NodeAddresses", "control_node", "main"]
 
 EXIT_OK: Final = 0
+EXIT_FAILED: Final = 1
 EXIT_INTERRUPTED: Final = 130
 DRAIN_S: Final = 5.0  # The worker's graceful shutdown timeout.
 SAMPLES_MODULE: Final = "tq.samples"
@@ -119,7 +120,7 @@ class Shutdown:
     """The state of the shutdown. ``cause`` is the first subprocess that exited unexpectedly, if any."""
 
     requested: trio.Event = attrs.field(factory=trio.Event)
-    cause: Subprocess | None = None
+    cause: SupervisedProcess | None = None
     is_forced: bool = False
 
 
@@ -147,7 +148,7 @@ async def _serve(
     """
     shutdown = Shutdown()
 
-    def on_exit(process: Subprocess, description: str) -> None:
+    def on_exit(process: SupervisedProcess, description: str) -> None:
         if shutdown.cause is None:
             print_line("dev", f"the {process.name} {description}. See its output above. Shutting down.")
             shutdown.cause = process
@@ -161,7 +162,7 @@ async def _serve(
     log_level = "warning" if options.nodes > 1 and options.log_level == "info" else options.log_level
     brokers = DevBrokers(nodes, directory, {**environ, **temporary}, log_level, print_line, on_exit)
     worker_environ = {**environ, "PYTHONUNBUFFERED": "1", IS_DEV_VARIABLE: "1"}
-    worker = Subprocess("worker", worker_command(options, nodes), worker_environ, on_exit, print_line)
+    worker = SupervisedProcess("worker", worker_command(options, nodes), worker_environ, on_exit, print_line)
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_handle_signals, signals, shutdown, worker, brokers)
@@ -176,14 +177,15 @@ async def _serve(
                     )
                 # Print each task as it finishes, until the returned function is called.
                 stop_following_tasks = hooks.follow_tasks(_join_addresses(nodes))
-                await worker.start(nursery)
+                worker.start_in(nursery)
                 await shutdown.requested.wait()
-                await worker.stop()
+                await worker.shut_down()
                 await trio.to_thread.run_sync(stop_following_tasks)
             await brokers.stop()
             nursery.cancel_scope.cancel()
     if shutdown.cause is not None:
-        return shutdown.cause.exit_code
+        code = shutdown.cause.exit_code
+        return code if code is not None and 0 < code < 5 else EXIT_FAILED  # tq's own error codes are passed on.
     # No shutdown was requested, so the brokers must have failed to become ready.
     if not shutdown.requested.is_set():
         return EXIT_FAILED
@@ -191,13 +193,13 @@ async def _serve(
 
 
 async def _handle_signals(
-    signals: AsyncIterator[int], shutdown: Shutdown, worker: Subprocess, brokers: DevBrokers
+    signals: AsyncIterator[int], shutdown: Shutdown, worker: SupervisedProcess, brokers: DevBrokers
 ) -> None:
     """Request a graceful shutdown on the first signal, and kill the subprocesses on later ones."""
     async for _signal in signals:
         if shutdown.requested.is_set():
             shutdown.is_forced = True
-            worker.kill()
+            worker.kill_session()
             brokers.kill()
         shutdown.requested.set()
 

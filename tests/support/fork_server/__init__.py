@@ -107,11 +107,11 @@ class _Server:
 
 
 def spawn(
-    argv: Sequence[str], cwd: Path, env: Mapping[str, str], log: IO[bytes]
+    argv: Sequence[str], cwd: Path, env: Mapping[str, str], log: IO[bytes], pass_fds: Sequence[int] = ()
 ) -> ForkedProcess | subprocess.Popen[bytes]:
     """Start a command like ``tq.devserver.processes.spawn``, by forking if possible."""
-    if (server := _server_for(argv, cwd, env)) is None:
-        return spawn_interpreter(argv, cwd, env, log)
+    if pass_fds or (server := _server_for(argv, cwd, env)) is None:
+        return spawn_interpreter(argv, cwd, env, log, pass_fds)
     with open(os.devnull, "r+b") as stdin:
         return server.fork(argv, cwd, env, [stdin, log, log])
 
