@@ -9,9 +9,9 @@ from typing import Annotated, Any
 
 import typer
 
-from tq.cli.base import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CliEnv
+from tq.cli.base import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CliEnv, reports_errors
 from tq.cli.console import close_output, echo, is_output_error, prepare_streams, print_message
-from tq.cli.help_layout import SUMMARIES, Root, apply_layout
+from tq.cli.help_layout import SUMMARIES, Command, Group, Root
 lazy from tq.revision import revision
 lazy from tq.version import VERSION
 
@@ -26,8 +26,21 @@ SHARED_MODULES = {
 """The modules of the commands that do not have one with their own name."""
 COMMANDS = {name: SHARED_MODULES.get(name, name.replace("-", "_")) for name in SUMMARIES}
 """The module in ``tq.cli.commands`` that defines each command."""
+FUNCTIONS = {
+    "list": "list_tasks",
+    "cluster-status": "status",
+    "queue-depth": "depth",
+    **dict.fromkeys(("bench", "broker", "dev", "verify", "worker"), "run"),
+}
+"""The functions of the commands that do not have one with their own name."""
+SETTINGS: dict[str, dict[str, Any]] = {
+    # The benchmark has its own argument parser, which also handles --help.
+    "bench": {"help_option_names": [], "ignore_unknown_options": True, "allow_extra_args": True},
+    # The command rejects extra arguments itself, because the parser's message would quote a password in them.
+    "outbox": {"allow_extra_args": True},
+}
 GROUPS = frozenset({"jobs", "queues", "limits", "cron", "hooks", "workers", "cluster", "config", "keys", "certs"})
-"""The commands that have subcommands. Shell completion lists them last."""
+"""The commands that have subcommands, whose modules have a function ``new_group``. Shell completion lists them last."""
 EPILOG = (
     "Run tq COMMAND --help for a command's options and examples.\n\n"
     "Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 cluster unreachable, 4 access denied."
@@ -55,14 +68,26 @@ def new_app(first_argument: str | None = None) -> typer.Typer:
 
 def _load_commands(modules: Iterable[str]) -> typer.Typer:
     app = _new_root(Root)
-    for module in modules:
-        import_module(f"tq.cli.commands.{module}").register(app)
-    for command in app.registered_commands:
-        command.short_help = SUMMARIES[str(command.name)]
-    for group in app.registered_groups:
-        group.short_help = SUMMARIES[str(group.name)]
-    apply_layout(app)
+    for module_name in modules:
+        module = import_module(f"tq.cli.commands.{module_name}")
+        for name in [name for name in COMMANDS if COMMANDS[name] == module_name]:
+            if name in GROUPS:
+                app.add_typer(_prepare(module.new_group()), name=name, cls=Group, short_help=SUMMARIES[name])
+            else:
+                function = reports_errors(getattr(module, FUNCTIONS.get(name, name.replace("-", "_"))))
+                settings = SETTINGS.get(name)
+                app.command(name, cls=Command, context_settings=settings, short_help=SUMMARIES[name])(function)
     return app
+
+
+def _prepare(group: typer.Typer) -> typer.Typer:
+    """Give a group's subcommands the same error handling and help layout as the other commands."""
+    for command in group.registered_commands:
+        command.cls = Command
+    for entry in (*group.registered_commands, group.registered_callback):
+        if entry is not None and entry.callback is not None:
+            entry.callback = reports_errors(entry.callback)
+    return group
 
 
 def _list_commands() -> typer.Typer:

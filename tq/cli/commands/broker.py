@@ -6,17 +6,11 @@ from typing import Annotated
 import typer
 
 from tq import portability
-from tq.cli.base import reports_errors
 from tq.cli.console import print_message
 from tq.cli.options import completion, shared
 from tq.cli.startup import permanent_imports
 
 
-def register(app: typer.Typer) -> None:
-    app.command("broker")(run)
-
-
-@reports_errors
 def run(
     config: shared.ConfigFile = None,
     listen: Annotated[

@@ -22,7 +22,6 @@ from tq.cli.base import (
     connect,
     fail,
     get_env,
-    reports_errors,
 )
 from tq.cli.console import echo, print_message
 from tq.cli.options import completion
@@ -57,7 +56,6 @@ Plan = dict[str, Any]
 """The cluster's members, and the remaining steps of a membership change."""
 
 
-@reports_errors
 def add(
     context: typer.Context,
     nodes: Annotated[
@@ -134,7 +132,6 @@ def add(
             print_message(line)
 
 
-@reports_errors
 def remove(
     context: typer.Context,
     nodes: Annotated[

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from tq import portability
-from tq.cli.base import Brokers, CommonOptions, Timeout, Verbose, Yes, confirm, connect, fail, get_env, reports_errors
+from tq.cli.base import Brokers, CommonOptions, Timeout, Verbose, Yes, confirm, connect, fail, get_env
 from tq.cli.console import print_message
 from tq.cli.options import completion
 from tq.cli.provisioning.node_access import as_owner, use_node_credentials
@@ -20,7 +20,6 @@ lazy from tq.config import Config, load
 lazy from tq.system import RealDisk, RealRandom
 
 
-@reports_errors
 def rebuild(
     context: typer.Context,
     config: Annotated[

@@ -32,7 +32,6 @@ from tq.cli.base import (
     fail,
     get_env,
     is_on_command_line,
-    reports_errors,
 )
 from tq.cli.console import echo, print_message
 from tq.cli.options import completion
@@ -55,7 +54,6 @@ _SAFE_WORD: Final = re.compile(r"(?!-)[\w.:%\[\]/+=,-]+", re.ASCII)
 """A value that is not an option and stays one word even when ssh passes it to a second shell."""
 
 
-@reports_errors
 def roll(
     context: typer.Context,
     command: Annotated[

@@ -4,7 +4,7 @@ from typing import Annotated
 
 import typer
 
-from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env, reports_errors
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env
 from tq.cli.options import filters, payload
 from tq.cli.output import render
 
@@ -14,11 +14,6 @@ NOT_AWAITED_WARNING = (
 )
 
 
-def register(app: typer.Typer) -> None:
-    app.command("complete")(complete)
-
-
-@reports_errors
 def complete(
     context: typer.Context,
     id: filters.Id,

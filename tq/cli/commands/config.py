@@ -8,7 +8,7 @@ from typing import Annotated
 import attrs
 import typer
 
-from tq.cli.base import EXIT_USAGE, Format, Output, Verbose, fail, get_env, reports_errors
+from tq.cli.base import EXIT_USAGE, Format, Output, Verbose, fail, get_env
 from tq.cli.console import echo, print_message
 from tq.cli.numbers import check_cluster_size, make_integer_parser
 from tq.cli.options import completion
@@ -38,7 +38,7 @@ PORT_MAX = 65_532
 COLUMNS = ("key", "value", "origin", "what")
 
 
-def register(app: typer.Typer) -> None:
+def new_group() -> typer.Typer:
     group = typer.Typer(
         help="Create, validate and show a broker's configuration.\n\nExample: tq config init",
         no_args_is_help=True,
@@ -47,10 +47,9 @@ def register(app: typer.Typer) -> None:
     group.command("init", short_help="Create configuration files for a node or a cluster.")(init)
     group.command("check", short_help="Validate a broker's configuration.")(check)
     group.command("show", short_help="Show every setting's value and source.")(show_all)
-    app.add_typer(group, name="config")
+    return group
 
 
-@reports_errors
 def init(
     context: typer.Context,
     folder: Annotated[
@@ -335,7 +334,6 @@ def _format_add_command(names: list[str]) -> str:
     return command(f"tq cluster add{' {}' * len(names)}", *names)
 
 
-@reports_errors
 def check(config: ConfigFile = None, output: Output = Format.TABLE) -> None:
     """Check that a broker can start with a configuration.
 
@@ -373,7 +371,6 @@ def check_broker_files(config: Config, warn: Callable[[str], object] = print_mes
         )
 
 
-@reports_errors
 def show_all(
     context: typer.Context, config: ConfigFile = None, output: Output = Format.TABLE, verbose: Verbose = False
 ) -> None:

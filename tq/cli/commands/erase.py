@@ -5,7 +5,7 @@ from typing import Annotated, Final
 import typer
 
 from tq.cli import times
-from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, Yes, confirm, connect, fail, reports_errors
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, Yes, confirm, connect, fail
 from tq.cli.console import echo, print_message
 from tq.cli.output import render
 from tq.errors import InvalidState, WaitTimeout
@@ -26,11 +26,6 @@ UNREACHABLE: Final = (
 """The places in ``docs/operations/erasure.md`` that can still hold an owner's data."""
 
 
-def register(app: typer.Typer) -> None:
-    app.command("erase")(erase)
-
-
-@reports_errors
 def erase(
     context: typer.Context,
     owner: Annotated[str, typer.Argument(metavar="OWNER", help="The tenant or user, as in the task option `owner`.")],

@@ -5,7 +5,7 @@ from typing import Annotated, Any
 import typer
 
 from tq.cli import times
-from tq.cli.base import DEFAULT_OPTIONS, CliEnv, CommonOptions, Format, connect, get_env, reports_errors
+from tq.cli.base import DEFAULT_OPTIONS, CliEnv, CommonOptions, Format, connect, get_env
 from tq.cli.console import echo_fields, escape_line, print_message, sanitize
 from tq.cli.numbers import make_integer_parser
 from tq.cli.options import filters
@@ -38,11 +38,6 @@ def _complete_kind(prefix: str) -> list[str]:
     return [kind for kind in EVENT_KINDS if kind.startswith(prefix)]
 
 
-def register(app: typer.Typer) -> None:
-    app.command("events")(events)
-
-
-@reports_errors
 def events(
     context: typer.Context,
     id: Annotated[

@@ -15,7 +15,6 @@ from tq.cli.base import (
     connect,
     get_env,
     parse_watch_interval,
-    reports_errors,
 )
 from tq.cli.console import print_message
 from tq.cli.output import render
@@ -29,11 +28,6 @@ UNSHORTENED_COLUMNS = ("error", "place")
 """The columns that identify a group. Users copy them into --error and --place."""
 
 
-def register(app: typer.Typer) -> None:
-    app.command("failures")(failures)
-
-
-@reports_errors
 def failures(
     context: typer.Context,
     watch: Watch = False,

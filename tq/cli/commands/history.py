@@ -6,7 +6,7 @@ from math import ceil
 import typer
 
 from tq.cli import times
-from tq.cli.base import DEFAULT_OPTIONS, CliEnv, CommonOptions, Format, connect, get_env, reports_errors
+from tq.cli.base import DEFAULT_OPTIONS, CliEnv, CommonOptions, Format, connect, get_env
 from tq.cli.console import print_message
 from tq.cli.output import render
 lazy from tq.client.models import History
@@ -26,11 +26,6 @@ RUN_TIME_INTERVALS = 12
 """The number of five-minute intervals in a run time chart."""
 
 
-def register(app: typer.Typer) -> None:
-    app.command("history")(history)
-
-
-@reports_errors
 def history(
     context: typer.Context,
     day: bool = typer.Option(False, "--day", help="Show the last 24 hours instead of the last hour."),

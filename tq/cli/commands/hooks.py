@@ -4,7 +4,7 @@ from typing import Annotated
 
 import typer
 
-from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env, has_no_subcommand, reports_errors
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env, listing_group
 from tq.cli.console import print_message
 from tq.cli.output import render
 from tq.errors import NotFound
@@ -12,15 +12,10 @@ from tq.errors import NotFound
 COLUMNS = ("type", "queue", "hook", "hook_queue", "states", "workers")
 
 
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
-    group.callback()(list_hooks)
-    group.command("list", hidden=True)(list_hooks)
-    group.command("remove")(remove)
-    app.add_typer(group, name="hooks")
+def new_group() -> typer.Typer:
+    return listing_group(list_hooks, remove=remove)
 
 
-@reports_errors
 def list_hooks(context: typer.Context, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """List and remove completion hooks.
 
@@ -28,8 +23,6 @@ def list_hooks(context: typer.Context, common: CommonOptions = DEFAULT_OPTIONS) 
 
     Example: tq hooks
     """
-    if not has_no_subcommand(context):
-        return
     with connect(context, common) as client:
         rows = [render.to_json(hook) for hook in client.hooks()]
     render.print_rows(get_env(context), common.output, rows, COLUMNS, COLUMNS)
@@ -37,7 +30,6 @@ def list_hooks(context: typer.Context, common: CommonOptions = DEFAULT_OPTIONS) 
         print_message("there are no completion hooks. Declare one with `@app.on_finished`, and start a worker")
 
 
-@reports_errors
 def remove(
     context: typer.Context,
     type_: Annotated[str, typer.Argument(metavar="TYPE", help="The watched task type.")],

@@ -14,9 +14,8 @@ from tq.cli.base import (
     Watch,
     connect,
     get_env,
-    has_no_subcommand,
+    listing_group,
     parse_watch_interval,
-    reports_errors,
 )
 from tq.cli.console import echo, print_message
 from tq.cli.numbers import make_integer_parser
@@ -37,16 +36,10 @@ Limit = Annotated[
 ]
 
 
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
-    group.callback()(jobs)
-    group.command("list", hidden=True)(jobs)
-    group.command("show")(show_job)
-    group.command("stop")(stop)
-    app.add_typer(group, name="jobs")
+def new_group() -> typer.Typer:
+    return listing_group(jobs, show=show_job, stop=stop)
 
 
-@reports_errors
 def jobs(
     context: typer.Context,
     limit: Limit = 20,
@@ -61,8 +54,6 @@ def jobs(
 
     Example: tq jobs --watch
     """
-    if not has_no_subcommand(context):
-        return
     env = get_env(context)
     every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
@@ -78,7 +69,6 @@ def jobs(
         )
 
 
-@reports_errors
 def show_job(context: typer.Context, id: Id, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """Show the progress or outcome of a bulk operation.
 
@@ -92,7 +82,6 @@ def show_job(context: typer.Context, id: Id, common: CommonOptions = DEFAULT_OPT
     )
 
 
-@reports_errors
 def stop(context: typer.Context, id: Id, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """Stop a bulk operation.
 

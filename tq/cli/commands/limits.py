@@ -5,7 +5,7 @@ from typing import Annotated, Any
 import typer
 
 from tq.cli import times
-from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env, has_no_subcommand, reports_errors
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env, listing_group
 from tq.cli.console import echo_line, print_message
 from tq.cli.output import render
 from tq.util.shell_quote import command
@@ -18,16 +18,10 @@ Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the limit.")]
 Key = Annotated[str | None, typer.Option("--key", metavar="KEY", help="Apply the command only to this key.")]
 
 
-def register(app: typer.Typer) -> None:
-    group = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
-    group.callback()(list_limits)
-    group.command("list", hidden=True)(list_limits)
-    for name, function in (("show", show), ("set", set_), ("unset", unset), ("pause", pause), ("resume", resume)):
-        group.command(name)(function)
-    app.add_typer(group, name="limits")
+def new_group() -> typer.Typer:
+    return listing_group(list_limits, show=show, set=set_, unset=unset, pause=pause, resume=resume)
 
 
-@reports_errors
 def list_limits(context: typer.Context, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """List and manage named limits.
 
@@ -35,8 +29,6 @@ def list_limits(context: typer.Context, common: CommonOptions = DEFAULT_OPTIONS)
 
     Example: tq limits
     """
-    if not has_no_subcommand(context):
-        return
     with connect(context, common) as client:
         rows = [render.to_json(limit) for limit in client.limits()]
     render.print_rows(get_env(context), common.output, rows, LIMIT_COLUMNS, LIMIT_COLUMNS)
@@ -44,7 +36,6 @@ def list_limits(context: typer.Context, common: CommonOptions = DEFAULT_OPTIONS)
         print_message("there are no named limits. Declare one with `app.limit`, and start a worker")
 
 
-@reports_errors
 def show(context: typer.Context, name: Name, key: Key = None, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """Show a limit and its most blocked keys.
 
@@ -55,7 +46,6 @@ def show(context: typer.Context, name: Name, key: Key = None, common: CommonOpti
     _print_limit(context, common, name, limit)
 
 
-@reports_errors
 def set_(
     context: typer.Context,
     name: Name,
@@ -81,7 +71,6 @@ def set_(
         )
 
 
-@reports_errors
 def unset(context: typer.Context, name: Name, key: Key = None, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """Remove an override.
 
@@ -95,7 +84,6 @@ def unset(context: typer.Context, name: Name, key: Key = None, common: CommonOpt
     _print_limit(context, common, name, limit)
 
 
-@reports_errors
 def pause(
     context: typer.Context,
     name: Name,
@@ -114,7 +102,6 @@ def pause(
     _print_limit(context, common, name, limit)
 
 
-@reports_errors
 def resume(context: typer.Context, name: Name, key: Key = None, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """End a pause, and clear the units that count toward a rate or quota.
 

@@ -4,7 +4,7 @@ from typing import Annotated
 
 import typer
 
-from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, reports_errors
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect
 from tq.cli.console import echo, print_message
 from tq.cli.options import filters
 from tq.cli.output import render
@@ -14,11 +14,6 @@ from tq.util.quantities import pluralize
 lazy from tq.client.operations.values import TaskValues, find_log
 
 
-def register(app: typer.Typer) -> None:
-    app.command("logs")(logs)
-
-
-@reports_errors
 def logs(
     context: typer.Context,
     id: filters.Id,

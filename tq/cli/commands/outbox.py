@@ -4,7 +4,7 @@ from typing import Annotated
 
 import typer
 
-from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, Yes, confirm, connect, reports_errors
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, Yes, confirm, connect
 from tq.cli.console import echo
 from tq.cli.options import shared
 from tq.cli.output import render
@@ -13,13 +13,6 @@ lazy from tq.contrib.outbox import Relay, admin, create_tables
 lazy from tq.contrib.outbox.tables import open_database, redact_url
 
 
-def register(app: typer.Typer) -> None:
-    # The command rejects extra arguments itself, because the parser's message would quote a password in them.
-    settings = {"allow_extra_args": True}
-    app.command("outbox", context_settings=settings)(outbox)
-
-
-@reports_errors
 def outbox(
     context: typer.Context,
     database: Annotated[

@@ -16,7 +16,6 @@ from tq.cli.base import (
     connect,
     get_env,
     parse_watch_interval,
-    reports_errors,
 )
 from tq.cli.commands.queues import NO_QUEUES, queue_to_json
 from tq.cli.console import print_message, sanitize
@@ -32,11 +31,6 @@ TERMINAL_COLUMNS = ("pending_total", *PRIORITY_RANGES, "running", "oldest", "sch
 """The columns between the queue name and the bar."""
 
 
-def register(app: typer.Typer) -> None:
-    app.command("queue-depth")(depth)
-
-
-@reports_errors
 def depth(
     context: typer.Context, watch: Watch = False, every: Every = None, common: CommonOptions = DEFAULT_OPTIONS
 ) -> None:

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Final, cast
 
 import typer
 
-from tq.cli.base import DEFAULT_OPTIONS, EXIT_FAILED, CliEnv, CommonOptions, Format, connect, get_env, reports_errors
+from tq.cli.base import DEFAULT_OPTIONS, EXIT_FAILED, CliEnv, CommonOptions, Format, connect, get_env
 from tq.cli.console import echo, print_message
 from tq.cli.options import completion, filters
 from tq.cli.output import render
@@ -17,11 +17,6 @@ COLUMNS: Final = ("id", "tasks", "type", "recorded", "held", "since_at")
 PAGE_TASKS: Final = 500
 
 
-def register(app: typer.Typer) -> None:
-    app.command("resolve")(resolve)
-
-
-@reports_errors
 def resolve(
     context: typer.Context,
     id: Annotated[

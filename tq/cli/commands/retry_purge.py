@@ -25,7 +25,6 @@ from tq.cli.base import (
     connect,
     fail,
     get_env,
-    reports_errors,
 )
 from tq.cli.commands.tasks import LIST_PIPE_COLUMNS, LIST_TERMINAL_COLUMNS
 from tq.cli.console import echo, print_message
@@ -57,12 +56,6 @@ AsOf = Annotated[
 ]
 
 
-def register(app: typer.Typer) -> None:
-    app.command("retry")(retry)
-    app.command("purge")(purge)
-
-
-@reports_errors
 @with_filter_options
 def retry(
     context: typer.Context,
@@ -142,7 +135,6 @@ def retry(
         )
 
 
-@reports_errors
 @with_filter_options
 def purge(
     context: typer.Context,

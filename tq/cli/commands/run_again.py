@@ -4,7 +4,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, reports_errors
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect
 from tq.cli.console import echo
 from tq.cli.options import filters
 from tq.cli.output import render
@@ -13,11 +13,6 @@ from tq.cli.output.task_details import fetch_steps
 POSITIONS_SHOWN: Final = 10
 
 
-def register(app: typer.Typer) -> None:
-    app.command("run-again")(run_again)
-
-
-@reports_errors
 def run_again(
     context: typer.Context,
     id: filters.Id,

@@ -5,7 +5,7 @@ from typing import Annotated, Any
 import attrs
 import typer
 
-from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env, reports_errors
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env
 from tq.cli.console import print_message
 from tq.cli.options import completion, filters, payload, shared
 from tq.cli.output import render
@@ -14,11 +14,6 @@ lazy from tq.client.sync_client import Client
 lazy from tq.client.task_records import TaskSpec, Unique
 
 
-def register(app: typer.Typer) -> None:
-    app.command("signal")(signal)
-
-
-@reports_errors
 def signal(
     context: typer.Context,
     task: Annotated[

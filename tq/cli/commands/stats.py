@@ -16,18 +16,12 @@ from tq.cli.base import (
     connect,
     get_env,
     parse_watch_interval,
-    reports_errors,
 )
 from tq.cli.output import render
 from tq.cli.output.watch import fetch_and_print
 lazy from tq.cli.output.stats_help import describe_stat
 
 
-def register(app: typer.Typer) -> None:
-    app.command("stats")(stats)
-
-
-@reports_errors
 def stats(
     context: typer.Context, watch: Watch = False, every: Every = None, common: CommonOptions = DEFAULT_OPTIONS
 ) -> None:

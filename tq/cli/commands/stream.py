@@ -5,18 +5,13 @@ from typing import Annotated
 
 import typer
 
-from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, reports_errors
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect
 from tq.cli.console import echo, print_message
 from tq.cli.options import filters, payload
 from tq.cli.output import render
 lazy from tq.client.operations.streams import Part, StreamPage
 
 
-def register(app: typer.Typer) -> None:
-    app.command("stream")(stream)
-
-
-@reports_errors
 def stream(
     context: typer.Context,
     id: filters.Id,

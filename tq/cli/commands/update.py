@@ -5,7 +5,7 @@ from typing import Annotated
 import typer
 
 from tq.cli import times
-from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env, reports_errors
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env
 from tq.cli.console import print_message
 from tq.cli.numbers import parse_priority
 from tq.cli.options import filters
@@ -18,11 +18,6 @@ lazy from tq.client.specs import CONTENT_TYPE_DEFAULT
 lazy from tq.client.task_records import Unique
 
 
-def register(app: typer.Typer) -> None:
-    app.command("update")(update)
-
-
-@reports_errors
 def update(
     context: typer.Context,
     task: Annotated[str, typer.Argument(metavar="TASK", help="ID of the task, or its unique key with --unique.")],

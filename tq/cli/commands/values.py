@@ -4,18 +4,13 @@ from typing import Annotated
 
 import typer
 
-from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, reports_errors
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect
 from tq.cli.console import print_message
 from tq.cli.options import filters
 from tq.cli.output import render
 from tq.cli.output.task_details import print_value, value_to_json
 
 
-def register(app: typer.Typer) -> None:
-    app.command("values")(values)
-
-
-@reports_errors
 def values(
     context: typer.Context,
     id: filters.Id,

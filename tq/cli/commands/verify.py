@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from tq.cli import times
-from tq.cli.base import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CliEnv, Format, Output, fail, get_env, reports_errors
+from tq.cli.base import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CliEnv, Format, Output, fail, get_env
 from tq.cli.console import echo, print_message
 from tq.cli.numbers import check_cluster_size, make_integer_parser
 from tq.cli.output import render
@@ -20,11 +20,6 @@ RUNS_DEFAULT = 20
 CLUSTER_SIZES = (3, 5, 7)
 
 
-def register(app: typer.Typer) -> None:
-    app.command("verify")(run)
-
-
-@reports_errors
 def run(
     context: typer.Context,
     seed: Annotated[

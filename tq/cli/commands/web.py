@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from tq import limits
-from tq.cli.base import Brokers, get_env, reports_errors
+from tq.cli.base import Brokers, get_env
 from tq.cli.console import print_message
 from tq.cli.options import shared
 from tq.errors import ConfigError
@@ -24,11 +24,6 @@ lazy from tq.web.server import Settings, main
 DEFAULT_ADDRESS = f"127.0.0.1:{limits.PORT_HTTP}"
 
 
-def register(app: typer.Typer) -> None:
-    app.command("web")(web)
-
-
-@reports_errors
 def web(
     context: typer.Context,
     brokers: Brokers = None,

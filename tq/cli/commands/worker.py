@@ -9,7 +9,7 @@ import typer
 
 from tq import limits, portability
 from tq.cli import times
-from tq.cli.base import Brokers, get_env, is_on_command_line, reports_errors
+from tq.cli.base import Brokers, get_env, is_on_command_line
 from tq.cli.console import print_message
 from tq.cli.numbers import make_integer_parser
 from tq.cli.options import app_argument, shared
@@ -18,11 +18,6 @@ lazy from tq.contrib.outbox.tables import open_database
 lazy from tq.contrib.outbox.worker_relay import open_worker_relay
 
 
-def register(app: typer.Typer) -> None:
-    app.command("worker")(run)
-
-
-@reports_errors
 def run(
     context: typer.Context,
     module: Annotated[
