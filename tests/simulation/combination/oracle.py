@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import groupby
 
 from tests.simulation.combination.journal import Journal
 from tests.simulation.combination.library import LONG_WAIT_S
@@ -81,13 +82,13 @@ def check_compensations(journal: Journal, has_completed: bool, generations: int)
 
 
 def check_log(journal: Journal, setup: Setup) -> Iterator[str]:
-    """Check that a completed task has stored each line once, unless a run was interrupted or really repeated."""
+    """Check that a completed task has stored each line once, or in each run. Only an interrupted run can lose one."""
     [(lines,)] = journal.read("log")
     expected = [*(f"begin-{generation + 1}" for generation in range(setup.generations)), "end"]
     is_interrupted = setup.crashes or setup.interruptions or setup.bug or setup.resolution
     # A plain task logs in each run, and one with an unchecked history runs again after each wait.
-    may_differ = is_interrupted or not setup.is_checked
-    if (lines[-1:] != ["end"] or lines != sorted(lines)) if may_differ else lines != expected:
+    stored = lines if setup.is_checked else [line for line, _repeats in groupby(lines)]
+    if (lines[-1:] != ["end"] or lines != sorted(lines)) if is_interrupted else stored != expected:
         yield f"the stored log has {lines}"
 
 
