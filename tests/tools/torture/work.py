@@ -50,7 +50,7 @@ class Work:
         content = self.payload.decode()
         if len(content) > CONTENT_CHARS_MAX:
             content = hashlib.sha256(self.payload).hexdigest()
-        is_timed = bool(self.delay_ms or self.unique)  # A unique key can make it wait for a cancelled task.
+        is_timed = bool(self.delay_ms)
         set_options = {name: value for name, value in options.items() if value}
         return [self.id.hex(), content, self.type, self.queue, self.priority, is_timed, set_options]
 

@@ -318,6 +318,7 @@ def _check_stale(id: str, task: TaskHistory) -> Iterator[Violation]:
 def _check_order(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
     """Check that the tasks of each queue and type were granted in priority order, and then in FIFO order."""
     groups: defaultdict[tuple[str, str], list[tuple[Submit, int, bool]]] = defaultdict(list)
+    successors = set(_find_successors(tasks))
     for task in tasks.values():
         fences = task.fences()
         # Skip tasks that were never leased or submitted, and tasks that a client cancelled, retried or purged.
@@ -325,12 +326,28 @@ def _check_order(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
             continue
         submit = min(task.submits, key=lambda item: item.start)
         # ``timed`` marks a task that may be held back, for example by a delay. Conflicting submissions are skipped too.
-        if submit.timed or len({item.content for item in task.submits}) > 1:
+        if submit.timed or submit.id in successors or len({item.content for item in task.submits}) > 1:
             continue
         groups[submit.queue, submit.type].append((submit, min(fences), _was_queued_once(task)))
     for entries in groups.values():
         yield from _check_fifo_order(entries)
         yield from _check_priority_order(entries)
+
+
+def _find_successors(tasks: dict[str, TaskHistory]) -> Iterator[str]:
+    """Yield the tasks that may have waited for a cancelled holder of their unique key to stop.
+
+    That holder has stopped once a task that was submitted after its cancellation has been granted.
+    """
+    cancellations: defaultdict[str, list[int]] = defaultdict(list)  # The start times, for holders that may be stopping.
+    holders = [task for task in tasks.values() if task.submits and task.submits[0].unique and task.fences()]
+    for task in sorted(holders, key=lambda task: min(task.fences())):
+        submit = min(task.submits, key=lambda item: item.start)
+        starts = cancellations[str(submit.unique)]
+        if any(each.end is None or start < each.end for start in starts for each in task.submits):
+            yield submit.id
+        starts[:] = [start for start in starts if start >= submit.start]
+        starts += [change.start for change in task.changes if change.verb == "cancel" and change.error is None]
 
 
 def _was_queued_once(task: TaskHistory) -> bool:

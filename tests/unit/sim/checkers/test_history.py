@@ -250,6 +250,16 @@ def test_order_is_fifo_within_priority() -> None:
     assert rules(two(f(10, 1), f(10, 0))) == ["order"]
 
 
+@pytest.mark.parametrize(("cancelled_at", "expected"), [(None, ["order"]), (-5, []), (15, ["order"])])
+def test_order_applies_to_a_unique_key_unless_a_cancelled_holder_is_stopping(cancelled_at, expected) -> None:
+    lines = [*submit(7, -30, -20, "holder", index=1), *two(f(10, 1), f(10, 0)), *final("holder", "cancelled", f(2))]
+    for line in lines:
+        if line.get("call") == "submit" and line["tasks"][0][0] != "b":
+            line["tasks"][0][6:] = [{"unique": "key"}]
+    cancel = [] if cancelled_at is None else change("cancel", 1, cancelled_at, "holder")
+    assert [rule for rule in rules(lines, cancel) if rule == "order"] == expected
+
+
 def test_order_is_by_priority_first() -> None:
     assert rules(two(f(11), f(10), b=200)) == []
     assert rules(two(f(10), f(11), b=200)) == ["order"]
