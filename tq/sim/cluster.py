@@ -12,9 +12,7 @@ from tq.broker.broker import Broker
 from tq.errors import TqError
 from tq.raft.commit_queue import Entry
 from tq.sim.checkers.effects import DeterminismChecker
-from tq.sim.checkers.raft_committed import CommitChecker
-from tq.sim.checkers.raft_leaders import ElectionChecker
-from tq.sim.checkers.raft_logs import LogMatchingChecker
+from tq.sim.checkers.raft import CommitChecker, ElectionChecker, LogMatchingChecker
 from tq.sim.checkers.unanswered_requests import check_answered
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.disk import PowerLoss

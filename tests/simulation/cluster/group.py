@@ -25,9 +25,7 @@ from tq.raft.messages import ContinuedPart, decode
 from tq.raft.node import Node
 from tq.raft.read_index import ReadResult
 from tq.raft.snapshots import TAG_BYTES, SnapshotId, find_pending_id, new_digest, read_verified
-from tq.sim.checkers.raft_committed import CommitChecker
-from tq.sim.checkers.raft_leaders import ElectionChecker
-from tq.sim.checkers.raft_logs import LogMatchingChecker
+from tq.sim.checkers.raft import CommitChecker, ElectionChecker, LogMatchingChecker
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.clock import VirtualClock
 from tq.sim.delayed_sync import DelayedSync

@@ -2,8 +2,7 @@
 
 from tq.raft.log.journal import Journal
 from tq.raft.log.voter_lists import MembershipList, MemberState
-from tq.sim.checkers.raft_committed import CommitChecker
-from tq.sim.checkers.raft_logs import LogMatchingChecker
+from tq.sim.checkers.raft import CommitChecker, LogMatchingChecker
 from tq.sim.checkers.violation import InvariantViolation
 
 

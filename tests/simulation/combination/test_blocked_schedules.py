@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.explanations import list_queue_problems
 from tq import App, sleep
-from tq.broker.stats.blocked_schedules import REPORTED_PER_QUEUE_MAX
+from tq.broker.stats.queue_summary import REPORTED_PER_QUEUE_MAX
 from tq.testing import cluster, memory_broker
 
 DAY_S = 86_400

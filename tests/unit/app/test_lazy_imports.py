@@ -70,7 +70,7 @@ def test_unused_import_is_loaded_if_all_imports_are_lazy(start):
     "load",
     [
         "import tasks, tq.testing.worker; handlers = tq.testing.worker.unpack_app(tasks.app)[0]",
-        "import tasks, tq.app.embedded.loading as loading; handlers = loading.load_app(tasks.app, {})[0].handlers",
+        "import tasks, tq.app.embedded.run as loading; handlers = loading.load_app(tasks.app, {})[0].handlers",
     ],
     ids=["test broker", "embedded worker"],
 )

@@ -1,4 +1,4 @@
-"""The command that ``tq/net/embedded/launch.py`` runs."""
+"""The command that ``tq/net/embedded/shared_broker.py`` runs."""
 
 import os
 import signal

@@ -119,7 +119,7 @@ class WaitTracker:
         # The waits on one event loop share a watcher, which polls the broker for them. These are the watchers, by
         # thread ID.
         self.watchers: dict[int, object] = {}
-        # The requests that further submissions can still join (`merged_submits.py`).
+        # The requests that further submissions can still join (`operations/submits.py`).
         self.merged_submits: dict[object, Any] = {}
         self.child_origins = ChildOrigins()
         # Each prepared call whose latest wait has left its child running, with that child's handle (`joins.py`).

@@ -19,7 +19,6 @@ from tq.web.api import (
     steps,
     task_stream,
     tasks,
-    updates,
     values,
     workflows,
 )
@@ -29,7 +28,6 @@ API_PREFIX: Final = "/api/v1"
 
 OPERATIONS: Final = collect_operations(
     tasks,
-    updates,
     jobs,
     steps,
     task_stream,

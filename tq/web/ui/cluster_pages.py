@@ -1,13 +1,14 @@
 """The overview, and the pages of queues, schedules, workers and nodes."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, cast
+from urllib.parse import urlencode
 
 import attrs
 from starlette.responses import Response
 
 from tq import limits
-from tq.client.models import History, QueueInfo, TaskInfo
+from tq.client.models import History, QueueInfo, TaskInfo, Timings
 from tq.client.operations.api_keys import Change
 from tq.diagnosis.failures import count_rollbacks
 from tq.diagnosis.findings import Problem, rank_problems
@@ -17,7 +18,8 @@ from tq.diagnosis.queues import are_embedded, check_queue, group_by_queue, list_
 from tq.model.status import ClusterStatus
 from tq.web.api import crons, queues
 from tq.web.overview import LEADER_TIMEOUT_S, Overview, fetch_or_none, fetch_overview, gather
-from tq.web.ui import activity, queue_form
+from tq.web.svg import charts
+from tq.web.ui import queue_form
 from tq.web.ui.actions import DRAIN_EFFECT
 from tq.web.ui.health_summary import (
     OUTAGES,
@@ -43,7 +45,7 @@ PROBLEMS_SHOWN: Final = 3
 async def show_overview(page: PageRequest) -> Response:
     """Render the home page, with the cluster's health, key metrics, activity chart, queues and recent changes."""
     query = page.request.query_params
-    is_day = activity.needs_day_history(query)
+    is_day = needs_day_history(query)
     # These run concurrently, because each waits for a leader that may be unavailable.
     overview: Overview
     overview, changes, day_history = await gather(
@@ -65,7 +67,7 @@ async def show_overview(page: PageRequest) -> Response:
         rollbacks=count_rollbacks(overview.queues, overview.failures),
         metrics=metrics,
         totals=totals,
-        activity=activity.build_activity(query, history and _filter_marks(history, overview.status)),
+        activity=build_activity(query, history and _filter_marks(history, overview.status)),
         queues=_sort_by_wait(overview.queues),
         workers=overview.workers,
         cluster=overview.status,
@@ -106,7 +108,7 @@ async def show_queue(page: PageRequest) -> Response:
     """Render a queue's page, with its activity, settings and problems. An unknown queue can get settings too."""
     request, client = page.request, page.context.client
     name = get_path_name(request)
-    is_day = activity.needs_day_history(request.query_params)
+    is_day = needs_day_history(request.query_params)
     existing, workers, history, status = await gather(
         lambda: queues.find_queue(page.context, name),
         lambda: fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)),
@@ -121,7 +123,7 @@ async def show_queue(page: PageRequest) -> Response:
         queue=queue,
         is_unknown=existing is None and not own_workers,
         workers=workers,
-        activity=activity.build_activity(request.query_params, history and _filter_marks(history, status, name)),
+        activity=build_activity(request.query_params, history and _filter_marks(history, status, name)),
         defaults=_get_queue_defaults(status),
         limit_fields=queue_form.LIMIT_FIELDS,
         duration_fields=queue_form.DURATION_FIELDS,
@@ -256,3 +258,102 @@ def _summarize_cluster(status: ClusterStatus, problems: Sequence[Problem]) -> st
         return f"{health}. {leader} is the only node."
     tolerated_failures = status["may_lose"]
     return f"{health}. Leader: {leader}. {describe_fault_tolerance(tolerated_failures)}"
+
+
+# ---- Activity ----
+# The activity section of the overview and of a queue's page: a chart of one metric over a chosen time range.
+
+
+@attrs.frozen
+class TimeRange:
+    """A period that ends now. ``name`` is its value in the URL, and ``label`` is its text in the selector."""
+
+    name: str
+    label: str
+    description: str
+    length_s: int
+
+    @property
+    def needs_day_history(self) -> bool:
+        """Whether the range is longer than an hour, so that its chart needs the statistics of the last day."""
+        return self.length_s > HOUR_S
+
+
+HOUR_S: Final = 3_600
+TIME_RANGES: Final = (
+    TimeRange("5m", "5 min", "the last 5 minutes", 300),
+    TimeRange("15m", "15 min", "the last 15 minutes", 900),
+    TimeRange("1h", "1 h", "the last hour", HOUR_S),
+    TimeRange("6h", "6 h", "the last 6 hours", 6 * HOUR_S),
+    TimeRange("24h", "24 h", "the last 24 hours", 24 * HOUR_S),
+)
+"""The brokers report percentiles over exactly these periods (``History.timing_totals``)."""
+METRICS: Final = {"throughput": "Throughput", "wait": "Wait time", "run": "Run time"}
+DEFAULT_METRIC: Final = "throughput"
+
+
+@attrs.frozen
+class Choice:
+    """A link in a selector. Its query keeps the page's other parameters."""
+
+    label: str
+    query: str
+    is_selected: bool
+
+
+@attrs.frozen
+class Activity:
+    """The content of the activity section.
+
+    Attributes:
+        metric: A key of ``METRICS``.
+        chart: None if the brokers did not respond.
+        timings: The wait and run time percentiles over the whole time range, or None in the same cases.
+    """
+
+    metric: str
+    time_range: TimeRange
+    metric_choices: list[Choice]
+    range_choices: list[Choice]
+    chart: charts.Chart | None
+    timings: Timings | None
+
+
+def needs_day_history(query: Mapping[str, str]) -> bool:
+    """Return whether the time range in a page's query is longer than the history of the last hour."""
+    return any(option.name == query.get("range") and option.needs_day_history for option in TIME_RANGES)
+
+
+def build_activity(query: Mapping[str, str], history: History | None) -> Activity:
+    """Build the section for the ``metric`` and ``range`` in a page's query. Unknown values select the defaults.
+
+    ``history`` must cover the last day if ``needs_day_history`` returns True, and the last hour otherwise.
+    """
+    metric = query["metric"] if query.get("metric") in METRICS else DEFAULT_METRIC
+    chosen_range = next((option for option in TIME_RANGES if option.name == query.get("range")), None)
+    time_range = chosen_range or _choose_default_range(history)
+    totals = () if history is None else history.timing_totals
+    timings = next((total for total in totals if total.length == time_range.length_s), None)
+    chart = None
+    if history is not None and metric == "throughput":
+        chart = charts.build_throughput_chart(history, time_range.length_s)
+    elif history is not None and timings is not None:
+        chart = charts.build_percentile_chart(history, timings, is_wait=metric == "wait")
+    return Activity(
+        metric,
+        time_range,
+        [Choice(label, urlencode({**query, "metric": name}), name == metric) for name, label in METRICS.items()],
+        [
+            Choice(range_option.label, urlencode({**query, "range": range_option.name}), range_option is time_range)
+            for range_option in TIME_RANGES
+        ],
+        chart,
+        timings,
+    )
+
+
+def _choose_default_range(history: History | None) -> TimeRange:
+    """Return the last hour, or the shortest range that holds all the data if the cluster has recorded less."""
+    # `submitted` has one count per interval of `step` seconds. The count is None for an interval without data.
+    recorded_s = HOUR_S if history is None else history.step * sum(count is not None for count in history.submitted)
+    return next(option for option in TIME_RANGES if option.length_s >= min(recorded_s, HOUR_S))

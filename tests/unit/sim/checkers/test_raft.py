@@ -11,9 +11,7 @@ from tq.raft.log.journal import Journal
 from tq.raft.log.recovery import open_journal
 from tq.raft.log.voter_lists import encode
 from tq.raft.read_index import ReadResult
-from tq.sim.checkers.raft_committed import CommitChecker
-from tq.sim.checkers.raft_leaders import ElectionChecker
-from tq.sim.checkers.raft_logs import LogMatchingChecker
+from tq.sim.checkers.raft import CommitChecker, ElectionChecker, LogMatchingChecker
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.disk import SimDisk
 from tq.sim.random import SeededRandom

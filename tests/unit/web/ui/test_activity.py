@@ -6,8 +6,8 @@ import pytest
 from tq.broker.stats.run_times import QUEUE_RESOLUTIONS
 from tq.client.models import History, Mark, Timings
 from tq.web.svg import charts
-from tq.web.svg.event_markers import MARKERS_MAX, build_markers
-from tq.web.ui.activity import TIME_RANGES, build_activity
+from tq.web.svg.charts import MARKERS_MAX, build_markers
+from tq.web.ui.cluster_pages import TIME_RANGES, build_activity
 
 STEPS = 360
 BUSY = (100,) * STEPS

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tq.web.ui.freshness import list_other_pages
+from tq.web.ui.site import list_other_pages
 
 
 def status(address, page):

@@ -9,7 +9,7 @@ import uuid
 import attrs
 import pytest
 
-from tq.worker.logs.logged_errors import describe_error, rebuild_error
+from tq.worker.logs.forwarding import describe_error, rebuild_error
 
 
 @attrs.frozen
