@@ -19,6 +19,8 @@ BROKER = ("tq.cli.main", "tq.cli.commands.broker", "tq.broker.run")
 WORKER = (*CLI, "tq.cli.commands.worker", "tq.worker.run", *APP)
 WEB = ("tq.cli.main", "tq.cli.commands.web", "tq.web.server")
 TQ_SUBCOMMANDS = {"broker": BROKER, "worker": WORKER, "web": WEB}
+AFTER_IMPORTS = "'tq may already be imported'; "
+"""The prefix of a ``python -c`` program that works the same if the server has imported tq's modules first."""
 
 
 def choose_preloads(argv: Sequence[str], cwd: Path, env: Mapping[str, str]) -> tuple[str, ...]:
@@ -28,9 +30,11 @@ def choose_preloads(argv: Sequence[str], cwd: Path, env: Mapping[str, str]) -> t
         return ()
     match argv[1:]:
         case "-c", code, *arguments if code.endswith(TQ_COMMAND[2]):
-            if replaced or code != TQ_COMMAND[2]:  # It runs another release, or changes tq before importing the rest.
-                return LIBRARIES
+            if replaced or not (code == TQ_COMMAND[2] or code.startswith(AFTER_IMPORTS)):
+                return LIBRARIES  # It runs another release, or changes tq before importing the rest.
             return TQ_SUBCOMMANDS.get("".join(arguments[:1]), CLI)
+        case "-c", code, *_ if code.startswith(AFTER_IMPORTS) and not replaced:
+            return WORKER
         case "-m", "celery", *arguments if not replaced:
             # These pools patch the standard library before anything else imports it.
             return () if any(argument.endswith(("gevent", "eventlet")) for argument in arguments) else CELERY

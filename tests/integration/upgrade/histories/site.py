@@ -1,7 +1,6 @@
 """Runs one of ``programs/`` with a single broker, either to record an archive or to resume one."""
 
 import shutil
-import subprocess
 import sys
 import tarfile
 from collections.abc import Callable
@@ -10,7 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.integration.cluster.processes import Broker, Process, Sandbox, eventually
+from tests.support import fork_server
 from tests.support.archives import unpack_all
+from tests.support.fork_server.preloads import AFTER_IMPORTS
 from tq.devserver.processes import Settings
 from tq.system import RealClock
 
@@ -41,13 +42,11 @@ class Site:
 
     def run(self, statement: str, **environ: str) -> str:
         """Run a statement with the program's names, and return its output."""
-        process = subprocess.run(
-            [sys.executable, "-Pc", f"from {self.program} import *\n{statement}"],
+        process = fork_server.run(
+            [sys.executable, "-c", f"{AFTER_IMPORTS}from {self.program} import *\n{statement}"],
+            cwd=self.sandbox.folder,
             env=self.environ | environ | {"TQ_BROKERS": self.broker.address},
-            capture_output=True,
-            text=True,
             timeout=WAIT_S,
-            check=False,
         )
         assert process.returncode == 0, process.stderr
         return process.stdout
@@ -79,7 +78,7 @@ def resume_broker(broker: Broker, archive: Path) -> None:
         f"RealClock.wall_ms = lambda clock: read(clock) + {offset_ms}"
     )
     python, option, program, *arguments = broker.argv
-    broker.argv = [python, option, f"{set_clock}; {program}", *arguments]
+    broker.argv = [python, option, f"{AFTER_IMPORTS}{set_clock}; {program}", *arguments]
     broker.start_ready()
 
 
