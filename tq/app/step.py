@@ -227,12 +227,5 @@ def standalone_context(name: str) -> Iterator[None]:
         return
     # One random ID serves as both the placeholder task's ID and ``current().step_id``.
     id = RealRandom().bytes(16)
-    context_token, step_token = (
-        CURRENT.set(AttemptContext(id, name, "", 1, 0, 0, None, {})),
-        CURRENT_STEP.set(lambda: id),
-    )
-    try:
+    with CURRENT.set(AttemptContext(id, name, "", 1, 0, 0, None, {})), CURRENT_STEP.set(lambda: id):
         yield
-    finally:
-        CURRENT_STEP.reset(step_token)
-        CURRENT.reset(context_token)

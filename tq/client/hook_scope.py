@@ -12,11 +12,8 @@ _SCOPE: Final[ContextVar[HookScope | None]] = ContextVar("tq_hook_scope", defaul
 @contextmanager
 def use_hook_scope(scope: HookScope) -> Iterator[None]:
     """Run each of the block's ``before_submit`` calls inside ``scope()``."""
-    token = _SCOPE.set(scope)
-    try:
+    with _SCOPE.set(scope):
         yield
-    finally:
-        _SCOPE.reset(token)
 
 
 def get_hook_scope() -> HookScope | None:

@@ -65,11 +65,8 @@ def rejecting_dropped_fields(*, allows_subclasses: bool) -> Iterator[None]:
     Raising earlier would make a union try its next member. ``allows_subclasses`` accepts the fields of a model's
     subclasses, because a task may take the base class of what the previous task returns.
     """
-    token = _CHECK.set(check := _Check(allows_subclasses))
-    try:
+    with _CHECK.set(check := _Check(allows_subclasses)):
         yield
-    finally:
-        _CHECK.reset(token)
     if check.problem is not None:
         raise UnknownFieldError(check.problem)
 

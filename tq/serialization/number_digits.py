@@ -31,11 +31,8 @@ def parse_with_digits(data: bytes) -> tuple[Any, Digits]:
 @contextmanager
 def using_digits(digits: Digits | None) -> Iterator[None]:
     """Accept the numbers of one document for ``Decimal``, or no numbers for None."""
-    token = DIGITS.set(digits)
-    try:
+    with DIGITS.set(digits):
         yield
-    finally:
-        DIGITS.reset(token)
 
 
 def find_digits(data: Any) -> str | None:

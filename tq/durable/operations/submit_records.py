@@ -4,8 +4,7 @@ Most tasks never call a step, so early submissions are only noted in memory. The
 The same path records a submission that was in flight while another branch called the first step.
 """
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from contextvars import ContextVar
 from typing import Any
 
@@ -84,20 +83,12 @@ def retrying_children[T](context: DurableContext, effect: Effect[T]) -> Effect[T
 
 
 def _with_variable[V, T](variable: ContextVar[V], value: V, effect: Effect[T]) -> Effect[T]:
-    @contextmanager
-    def naming_parent() -> Iterator[None]:
-        token = variable.set(value)
-        try:
-            yield
-        finally:
-            variable.reset(token)
-
     def run() -> T:
-        with naming_parent():
+        with variable.set(value):
             return effect.run()
 
     async def arun() -> T:
-        with naming_parent():
+        with variable.set(value):
             return await effect.arun()
 
     return Effect(run, arun)
