@@ -13,16 +13,3 @@ from tq.system.clock import RealClock, thread_cpu_s
 from tq.system.disk import LOCK_NAME, RealDisk, RealFile
 from tq.system.interfaces import Clock, Disk, File, Random
 from tq.system.randomness import RealRandom
-
-__all__ = [
-    "LOCK_NAME",
-    "Clock",
-    "Disk",
-    "File",
-    "Random",
-    "RealClock",
-    "RealDisk",
-    "RealFile",
-    "RealRandom",
-    "thread_cpu_s",
-]

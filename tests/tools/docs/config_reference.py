@@ -12,22 +12,23 @@ import attrs
 
 from tq import config, limits
 from tq.cli import times
+from tq.config import validators
 
 BEGIN = "<!-- From here on: python -m tests.tools.docs.cli_reference docs/reference/configuration.md -->"
 END = "<!-- From here on by hand -->"
 UNITS = {"_ms": "ms", "_bytes": "bytes"}
 """The unit for each suffix of a setting's name."""
 TEXTS: dict[Callable[..., None] | None, str] = {
-    config.validate_name: f"string, 1 – {limits.NAME_CHARS_MAX} characters",
-    config.validate_directory: "directory",
-    config.validate_address: "`host:port`",
-    config.validate_optional_address: "`host:port`",
-    config.validate_http_address: "`auto`, `host:port` or empty",
-    config.validate_hosts: "host names",
-    config.validate_path_prefix: "URL path",
-    config.validate_optional_url: "`https://…`",
-    config.validate_origins: "`https://…`",
-    config.validate_networks: "IP addresses or networks",
+    validators.validate_name: f"string, 1 – {limits.NAME_CHARS_MAX} characters",
+    validators.validate_directory: "directory",
+    validators.validate_address: "`host:port`",
+    validators.validate_optional_address: "`host:port`",
+    validators.validate_http_address: "`auto`, `host:port` or empty",
+    validators.validate_hosts: "host names",
+    validators.validate_path_prefix: "URL path",
+    validators.validate_optional_url: "`https://…`",
+    validators.validate_origins: "`https://…`",
+    validators.validate_networks: "IP addresses or networks",
     None: "file",
 }
 """A description of the valid values of a string setting, keyed by its validator."""
@@ -55,7 +56,7 @@ def kind(field: attrs.Attribute[Any]) -> str:
         return f"{', '.join(smaller)} or {largest} nodes"
     if get_origin(field.type) is Literal:
         return ", ".join(f'`"{choice}"`' for choice in get_args(field.type))
-    if isinstance(field.validator, config.Between):
+    if isinstance(field.validator, validators.Between):
         return f"integer, {field.validator.low:,} – {field.validator.high:,}"
     assert field.validator in TEXTS, f"{field.name}: describe the values that its validator accepts in TEXTS"
     return TEXTS[field.validator]
