@@ -17,9 +17,9 @@ from tq.bench import capacity, feature_costs, host_info, steady_state
 from tq.bench.app_tasks import call
 from tq.bench.measurements import Measurement, summarize_latencies
 from tq.bench.tasks import MILLISECOND, NOOP, NOOP_THREAD, UNHANDLED
-from tq.bench.testbed import BenchCluster, LoadResult
+from tq.bench.testbed import SLOW_POLL_SECONDS, BenchCluster, LoadResult
 from tq.bench.tls_testbed import TlsBenchCluster, can_make_certificates
-from tq.devserver.processes import Broker, Process, ProcessFailed
+from tq.devserver.processes import Process, wait_until
 
 WORKERS = 2
 SLOTS = 500
@@ -582,7 +582,14 @@ def measure_failovers_ms(nodes: int, profile: str, kills: int) -> Iterator[float
         # The "feed" load submits batches of empty tasks as fast as the workers finish them.
         cluster.start_load(cluster.prepare_load("feed", LOAD_SECONDS, batch=FEED_BATCH, type=NOOP))
         for _ in range(kills):
-            _wait_caught_up(cluster)
+            # The next kill must leave a quorum.
+            wait_until(
+                lambda: _is_caught_up(cluster),
+                "a node did not catch up",
+                CAUGHT_UP_SECONDS_MAX,
+                cluster.brokers,
+                SLOW_POLL_SECONDS,
+            )
             time.sleep(WARMUP_SECONDS)
             leader = cluster.wait_for_leader()
             with Client(cluster.addresses) as client:
@@ -594,23 +601,9 @@ def measure_failovers_ms(nodes: int, profile: str, kills: int) -> Iterator[float
             leader.start_ready()
 
 
-def _wait_caught_up(cluster: BenchCluster) -> None:
-    """Wait until all nodes have caught up, so that the next kill leaves a quorum.
-
-    Raises ``ProcessFailed`` on timeout.
-    """
-    deadline = time.monotonic() + CAUGHT_UP_SECONDS_MAX
-    while time.monotonic() < deadline:
-        nodes = cluster.client.cluster_status()["nodes"]
-        if all(node["reachable"] for node in nodes):
-            lag = max(node["last"] for node in nodes) - min(node["applied"] for node in nodes)
-            if lag <= LAG_MAX and any(node["serving"] for node in nodes):
-                return
-        time.sleep(0.05)
-    raise ProcessFailed(
-        f"a node did not catch up within {CAUGHT_UP_SECONDS_MAX:g} s\n{_collect_log_tails(cluster.brokers)}"
-    )
-
-
-def _collect_log_tails(brokers: list[Broker]) -> str:
-    return "\n".join(broker.tail(10) for broker in brokers)
+def _is_caught_up(cluster: BenchCluster) -> bool:
+    nodes = cluster.client.cluster_status()["nodes"]
+    if not all(node["reachable"] for node in nodes):
+        return False
+    lag = max(node["last"] for node in nodes) - min(node["applied"] for node in nodes)
+    return lag <= LAG_MAX and any(node["serving"] for node in nodes)

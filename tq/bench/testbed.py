@@ -14,10 +14,9 @@ import attrs
 
 from tq import Client, TaskSpec
 from tq.bench.load_generators import READY
-from tq.devserver.processes import Broker, Process, ProcessFailed, Sandbox, Settings, start_all
+from tq.devserver.processes import Broker, Process, ProcessFailed, Sandbox, Settings, start_all, wait_until
 
 HANDLERS = "tq.bench.tasks"
-DEFAULT_QUEUE = "default"
 SETTINGS: Settings = {"limits": {"disk_free_min_bytes": 0}}
 START_DELAY_SECONDS = 0.05  # Time for every generator to notice its gate file.
 READY_SECONDS_MAX = 60.0
@@ -120,16 +119,12 @@ class BenchCluster:
         Each generator polls for its own "gate" file, to which the common start time is written atomically.
         """
         processes = [process for group in prepared for process in group]
-        deadline = time.monotonic() + READY_SECONDS_MAX
-        for process in processes:
-            while not process.tail(1).endswith(READY):
-                if not process.alive:
-                    raise ProcessFailed(f"{process.name} exited with code {process.exit_code}\n{process.tail()}")
-                if time.monotonic() > deadline:
-                    raise ProcessFailed(
-                        f"{process.name} was not ready within {READY_SECONDS_MAX:g} s\n{process.tail()}"
-                    )
-                time.sleep(POLL_SECONDS)
+        wait_until(
+            lambda: all(process.tail(1).endswith(READY) for process in processes),
+            "the load generators were not ready",
+            READY_SECONDS_MAX,
+            processes,
+        )
         start = time.monotonic() + START_DELAY_SECONDS
         for process in processes:
             gate = self._get_gate_path(process.name)
@@ -179,14 +174,12 @@ class BenchCluster:
             )
             worker.start()
             self.workers.append(worker)
-        deadline = time.monotonic() + WORKERS_READY_SECONDS_MAX
-        while len(self.client.workers()) < len(self.workers):
-            for worker in self.workers:
-                if not worker.alive:
-                    raise ProcessFailed(f"{worker.name} exited with code {worker.exit_code}\n{worker.tail()}")
-            if time.monotonic() > deadline:
-                raise ProcessFailed(f"the workers were not ready within {WORKERS_READY_SECONDS_MAX:g} s")
-            time.sleep(POLL_SECONDS)
+        wait_until(
+            lambda: len(self.client.workers()) >= len(self.workers),
+            "the workers were not ready",
+            WORKERS_READY_SECONDS_MAX,
+            self.workers,
+        )
 
     # ---- task counts -------------------------------------------------------------------------------
 
@@ -203,20 +196,13 @@ class BenchCluster:
         """Wait until ``count`` tasks have completed, and return the monotonic time. Raises ``ProcessFailed`` on
         timeout.
         """
-        deadline = time.monotonic() + seconds_max
-        while (completed := self.count_tasks()["completed"]) < count:
-            if time.monotonic() > deadline:
-                raise ProcessFailed(f"only {completed} of {count} tasks completed within {seconds_max:g} s")
-            time.sleep(POLL_SECONDS)
+        failure = f"{count} tasks did not complete"
+        wait_until(lambda: self.count_tasks()["completed"] >= count, failure, seconds_max, poll_s=POLL_SECONDS)
         return time.monotonic()
 
     def wait_until(self, is_done: Callable[[], bool], failure: str) -> None:
         """Poll until ``is_done`` returns True. On timeout, raises ``ProcessFailed`` with the message ``failure``."""
-        deadline = time.monotonic() + FINISH_SECONDS_MAX
-        while not is_done():
-            if time.monotonic() > deadline:
-                raise ProcessFailed(f"{failure} within {FINISH_SECONDS_MAX:g} s")
-            time.sleep(SLOW_POLL_SECONDS)
+        wait_until(is_done, failure, FINISH_SECONDS_MAX, poll_s=SLOW_POLL_SECONDS)
 
     def describe_syncs(self) -> str:
         """Describe the broker's recent disk sync latency."""

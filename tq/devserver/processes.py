@@ -193,13 +193,7 @@ class Broker(Process):
 
     def wait_ready(self, timeout: float = READY_SECONDS_MAX) -> None:
         """Wait until the readiness check passes. Raises ``ProcessFailed`` if the broker exits or times out."""
-        deadline = time.perf_counter() + timeout
-        while not self.is_ready():
-            if not self.alive:
-                raise ProcessFailed(f"{self.name} exited with code {self.exit_code} before it was ready\n{self.tail()}")
-            if time.perf_counter() > deadline:
-                raise ProcessFailed(f"{self.name} was not ready within {timeout:g} s\n{self.tail()}")
-            pause_while_alive(self)
+        wait_until(self.is_ready, f"{self.name} was not ready", timeout, [self])
 
     def is_ready(self) -> bool:
         return self.http("/health/ready")[0] == 200
@@ -219,6 +213,24 @@ class Broker(Process):
             return 0, str(error)
         finally:
             connection.close()
+
+
+def wait_until(
+    is_done: Callable[[], object],
+    failure: str,
+    timeout: float,
+    processes: Sequence[Process] = (),
+    poll_s: float = POLL_SECONDS,
+) -> None:
+    """Poll until ``is_done`` returns true. Raises ``ProcessFailed`` on timeout, or if one of ``processes`` exits."""
+    deadline = time.perf_counter() + timeout
+    while not is_done():
+        for process in processes:
+            if not process.alive:
+                raise ProcessFailed(f"{process.name} exited with code {process.exit_code}\n{process.tail()}")
+        if time.perf_counter() > deadline:
+            raise ProcessFailed("\n".join([f"{failure} within {timeout:g} s", *map(Process.tail, processes)]))
+        time.sleep(poll_s)  # noqa: TID251  # Another process sends no event that could be awaited.
 
 
 def pause_while_alive(process: Process) -> None:
