@@ -27,13 +27,7 @@ class DeterminismChecker:
 
     def watch(self, process_name: str, broker: Broker) -> None:
         """Check every entry that ``broker`` applies from now on."""
-        original_callback: Callable[[ApplyResult], None] = broker.replica.events.on_applied
-
-        def on_applied(applied: ApplyResult) -> None:
-            self._check_entry(process_name, broker, applied)
-            original_callback(applied)
-
-        broker.replica.events.on_applied = on_applied  # type: ignore[method-assign]
+        on_each_entry(broker, lambda applied: self._check_entry(process_name, broker, applied))
 
     def _check_entry(self, process_name: str, broker: Broker, applied: ApplyResult) -> None:
         """Compare an entry's result with that of the first node to apply it, and periodically the whole state too."""
@@ -52,3 +46,14 @@ class DeterminismChecker:
         expected = self.digests.setdefault(index, digest)
         if expected != digest:
             raise InvariantViolation(f"{process_name} has a different state than another node after entry {index}")
+
+
+def on_each_entry(broker: Broker, check: Callable[[ApplyResult], None]) -> None:
+    """Call ``check`` with each entry that ``broker`` applies from now on, before the broker publishes its events."""
+    publish = broker.replica.events.on_applied
+
+    def on_applied(applied: ApplyResult) -> None:
+        check(applied)
+        publish(applied)
+
+    broker.replica.events.on_applied = on_applied  # type: ignore[method-assign]

@@ -17,6 +17,7 @@ from tq.broker.broker import Broker
 from tq.model.enums import EventKind
 from tq.model.rates import parse as parse_rate
 from tq.model.task_spec import Spec, parse
+from tq.sim.checkers.effects import on_each_entry
 from tq.sim.checkers.violation import InvariantViolation
 from tq.statemachine.attempts import overrun_record
 from tq.statemachine.limits import key_limit_record
@@ -66,15 +67,13 @@ class KeyLimitChecker:
 
     def watch(self, broker: Broker) -> None:
         """Check the entries that ``broker`` applies. Each entry is checked once, on the first node that applies it."""
-        apply: Callable[[ApplyResult], None] = broker.replica.events.on_applied
 
-        def on_applied(applied: ApplyResult) -> None:
+        def check(applied: ApplyResult) -> None:
             txn = broker.replica.applier.txn
             overruns = {(each.id, each.fence) for each in overrun_record.read_all(txn) if each.resources}
             self.check_entry(applied, lambda id: parse(txn.get(Table.SPECS, id) or b""), overruns)
-            apply(applied)
 
-        broker.replica.events.on_applied = on_applied  # type: ignore[method-assign]
+        on_each_entry(broker, check)
 
     def check_entry(
         self, applied: ApplyResult, get_spec: Callable[[bytes], Spec], overruns: Collection[tuple[bytes, int]] = ()

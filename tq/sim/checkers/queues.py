@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 from tq.broker.broker import Broker
 from tq.model.enums import EventKind
+from tq.sim.checkers.effects import on_each_entry
 from tq.sim.checkers.limits import LEASE_END_EVENTS
 from tq.sim.checkers.violation import InvariantViolation
 from tq.statemachine.results import ApplyResult
@@ -50,13 +51,7 @@ class QueueChecker:
 
     def watch(self, broker: Broker) -> None:
         """Check the entries that ``broker`` applies. Each entry is checked once, on the first node that applies it."""
-        apply: Callable[[ApplyResult], None] = broker.replica.events.on_applied
-
-        def on_applied(applied: ApplyResult) -> None:
-            self.check_entry(applied, broker.replica.applier.machine.queue_name)
-            apply(applied)
-
-        broker.replica.events.on_applied = on_applied  # type: ignore[method-assign]
+        on_each_entry(broker, lambda applied: self.check_entry(applied, broker.replica.applier.machine.queue_name))
 
     def check_entry(self, applied: ApplyResult, queue_name: Callable[[int], str]) -> None:
         """Check the events of one log entry, unless it was already checked. Raises ``InvariantViolation``."""

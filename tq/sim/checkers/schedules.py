@@ -10,6 +10,7 @@ from tq import limits
 from tq.broker.broker import Broker
 from tq.model.enums import CRON_HEADER, CRON_TIME_HEADER, RUN_AGAIN_HEADER, EventKind
 from tq.model.task_spec import parse
+from tq.sim.checkers.effects import on_each_entry
 from tq.sim.checkers.violation import InvariantViolation
 from tq.statemachine.results import ApplyResult
 from tq.store.tables import Table
@@ -35,13 +36,12 @@ class ScheduleChecker:
 
     def watch(self, broker: Broker) -> None:
         """Check the entries that ``broker`` applies. Each entry is checked once, on the first node that applies it."""
-        original_callback: Callable[[ApplyResult], None] = broker.replica.events.on_applied
-
-        def on_applied(applied: ApplyResult) -> None:
-            self.check_entry(applied, lambda id: broker.replica.applier.txn.get(Table.SPECS, id) or b"")
-            original_callback(applied)
-
-        broker.replica.events.on_applied = on_applied  # type: ignore[method-assign]
+        on_each_entry(
+            broker,
+            lambda applied: self.check_entry(
+                applied, lambda id: broker.replica.applier.txn.get(Table.SPECS, id) or b""
+            ),
+        )
 
     def check_entry(self, applied: ApplyResult, get_raw_spec: Callable[[bytes], bytes]) -> None:
         """Check one entry's events, unless the entry was already checked. Raises ``InvariantViolation``."""
