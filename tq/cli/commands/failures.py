@@ -51,9 +51,8 @@ def failures(
             env,
             common.output,
             every_s,
-            fetch=client.failures,
-            to_json=lambda groups: [render.to_json(group) for group in groups],
-            print_table=lambda groups, lines_max: _print_failures(env, groups, lines_max, wide),
+            client.failures,
+            lambda groups, lines_max: _print_failures(env, groups, lines_max, wide),
         )
 
 

@@ -61,11 +61,8 @@ def jobs(
             env,
             common.output,
             every_s,
-            fetch=lambda: client.jobs(limit=limit),
-            to_json=lambda operations: [render.to_json(job) for job in operations],
-            print_table=lambda operations, lines_max: _print_jobs(
-                env, [render.to_json(job) for job in operations], lines_max
-            ),
+            lambda: client.jobs(limit=limit),
+            lambda operations, lines_max: _print_jobs(env, render.to_json(operations), lines_max),
         )
 
 

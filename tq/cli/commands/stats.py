@@ -38,9 +38,8 @@ def stats(
             env,
             common.output,
             every_s,
-            fetch=client.stats,
-            to_json=render.to_json,
-            print_table=lambda values, lines_max: _print_stats(env, flatten(render.to_json(values)), lines_max),
+            client.stats,
+            lambda values, lines_max: _print_stats(env, flatten(render.to_json(values)), lines_max),
         )
 
 

@@ -26,8 +26,8 @@ def fetch_and_print[T](
     output: Format,
     interval_s: float | None,
     fetch: Callable[[], T],
-    to_json: Callable[[T], Any],
     print_table: Callable[[T, int | None], None],
+    to_json: Callable[[T], Any] = render.to_json,
 ) -> T:
     """Fetch and print a result once and return it, or repeat every ``interval_s`` seconds until Ctrl-C.
 
@@ -42,44 +42,31 @@ def fetch_and_print[T](
         else:
             render.print_document(to_json(result), output)
         return result
-    is_first = True
+    for number, result in enumerate(_fetch_repeatedly(env, interval_s, fetch)):
+        if output is Format.JSON:
+            render.print_json_line(to_json(result))
+        elif output is Format.YAML:
+            echo("---")
+            render.print_document(to_json(result), output)
+        elif env.can_redraw():
+            echo(CLEAR_SCREEN, nl=False, raw=env.is_terminal())
+            interval, now = times.format_duration(interval_s), times.format_time_of_day(env.now())[:8]
+            render.print_styled(env, f"every {interval}, at {now} UTC (Ctrl-C to stop)")
+            print_table(result, env.terminal_size()[1] - LINES_RESERVED)
+        else:
+            if number:
+                echo()
+            print_table(result, None)
+    raise AssertionError("only Ctrl-C ends the loop")
+
+
+def _fetch_repeatedly[T](env: CliEnv, interval_s: float, fetch: Callable[[], T]) -> Iterator[T]:
     while True:
         try:
-            result = fetch()
+            yield fetch()
         except (BrokerUnavailable, NotLeader) as error:
             print_message(f"tq: {error.message}")
-        else:
-            _print_refresh(env, output, interval_s, result, to_json, print_table, is_first)
-            is_first = False
         env.sleep(interval_s)
-
-
-def _print_refresh[T](
-    env: CliEnv,
-    output: Format,
-    interval_s: float,
-    result: T,
-    to_json: Callable[[T], Any],
-    print_table: Callable[[T, int | None], None],
-    is_first: bool,
-) -> None:
-    if output is Format.JSON:
-        render.print_json_line(to_json(result))
-    elif output is Format.YAML:
-        echo("---")
-        render.print_document(to_json(result), output)
-    elif env.can_redraw():
-        echo(CLEAR_SCREEN, nl=False, raw=env.is_terminal())
-        render.print_styled(
-            env,
-            f"every {times.format_duration(interval_s)}, "
-            f"at {times.format_time_of_day(env.now())[:8]} UTC (Ctrl-C to stop)",
-        )
-        print_table(result, env.terminal_size()[1] - LINES_RESERVED)
-    else:
-        if not is_first:
-            echo()
-        print_table(result, None)
 
 
 def follow_events(events: Any, ping: Callable[[], object]) -> Iterator[Any]:
