@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from tq.broker.embedded.lifetime import check_worker_files
+from tq.broker.embedded.main import check_worker_files
 from tq.broker.leader.leases import LeaseTable
 from tq.sim.clock import VirtualClock
 from tq.util.queue_directory import QueueDirectory

@@ -9,7 +9,7 @@ from tests.unit.statemachine.blockers.queue_settings import set_queue
 from tests.unit.statemachine.driver import START_MS, CountingTxn, Driver, id_of
 from tests.unit.statemachine.limits.limit_driver import LimitDriver, use
 from tq.statemachine import commands as c
-from tq.statemachine.blockers import subqueues
+from tq.statemachine.blockers import counts
 from tq.statemachine.blockers.counts import count_blocked
 from tq.statemachine.blockers.oldest import OldestBlocked
 
@@ -69,7 +69,7 @@ def test_open_rate_limit_allows_as_many_tasks_as_are_running(d, is_queue_rate):
 
 
 def test_long_subqueue_is_not_counted_to_its_end(d, monkeypatch):
-    monkeypatch.setattr(subqueues, "SUBQUEUE_ROWS_MAX", 50)
+    monkeypatch.setattr(counts, "SUBQUEUE_ROWS_MAX", 50)
     d.submit(*range(300), concurrency_key=("k", 400))
     assert blocked(d) == 0
     d.claim(100)

@@ -8,7 +8,7 @@ import pytest
 from tests.simulation.cluster.next_format import NEXT, add_next_format
 from tests.unit.broker.rig import BrokerRig, task
 from tq import limits
-from tq.broker.embedded.lifetime import record_start
+from tq.broker.embedded.main import record_start
 from tq.statemachine.log_formats import FORMAT
 from tq.util.queue_directory import QueueDirectory
 
