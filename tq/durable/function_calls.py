@@ -17,7 +17,7 @@ from copy import copy
 from functools import partial
 from typing import Any, Final, cast
 
-from tq.durable.context import CURRENT, DurableContext, is_last_attempt
+from tq.durable.context import CURRENT, DurableContext, has_used_attempts, is_last_attempt
 from tq.durable.history.entries import AttemptHistory
 from tq.durable.operations.continuation import ContinueAsNew
 from tq.durable.operations.pauses import pause_instead_of_failing
@@ -42,7 +42,7 @@ Function = Callable[[Any], Any]
 
 def call_function(context: DurableContext, function: Function, give_up_on: Any) -> Any:
     """Return the result of a ``def`` task's function. Raises ``Stopped`` if the task is paused or has unwound."""
-    if _begin_history(log := context.ensure_step_log()):
+    if _begin_history(context, log := context.ensure_step_log()):
         log.writer.flush()
     run = _Run(context, function, give_up_on)
     while True:
@@ -64,7 +64,7 @@ def call_function(context: DurableContext, function: Function, give_up_on: Any) 
 
 async def acall_function(context: DurableContext, function: Function, give_up_on: Any) -> Any:
     """Like ``call_function``, for an ``async def`` function."""
-    if _begin_history(log := context.ensure_step_log()):
+    if _begin_history(context, log := context.ensure_step_log()):
         await log.writer.aflush()
     run = _Run(context, function, give_up_on)
     run.findings.rehearse_alongside = run.rehearse_alongside
@@ -87,12 +87,13 @@ async def acall_function(context: DurableContext, function: Function, give_up_on
         run.replace(log)
 
 
-def _begin_history(log: StepLog) -> bool:
-    """Write a first record if the task has a deadline and no history, and return whether it did.
+def _begin_history(context: DurableContext, log: StepLog) -> bool:
+    """Write a first record if a time limit can end a task that has no history, and return whether it did.
 
-    The broker unwinds only a task that has a history, and accepts no record after the deadline.
+    The broker unwinds only a task that has a history, and accepts no record after a deadline or a timeout.
     """
-    if log.context.deadline is None or log.children is None or log.writer.next_unsent_number or log.is_dry_run:
+    is_limited = context.deadline is not None or (context.timeout_ms is not None and has_used_attempts(context))
+    if not is_limited or log.children is None or log.writer.next_unsent_number or log.is_dry_run:
         return False
     log.append(EMPTY_ROW, continues=False)
     return True

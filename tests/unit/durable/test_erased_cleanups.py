@@ -285,7 +285,8 @@ def test_block_of_a_task_without_tags_runs_if_it_is_cancelled_before_its_first_s
 
 
 @pytest.mark.parametrize("runtime", ["def", "asyncio", "trio"])
-def test_block_runs_if_the_deadline_passes_before_the_first_step(broker, runtime):
+@pytest.mark.parametrize("limit", ["deadline", "timeout"])
+def test_block_runs_if_a_time_limit_ends_the_task_before_its_first_step(broker, runtime, limit):
     shop = Shop("asyncio" if runtime == "def" else runtime)
 
     def blocking_order() -> None:
@@ -300,7 +301,7 @@ def test_block_runs_if_the_deadline_passes_before_the_first_step(broker, runtime
         finally:
             await shop.arefund()
 
-    task = shop.app.durable_task(name="order", deadline=10)(blocking_order if runtime == "def" else order)
+    task = shop.app.durable_task(name="order", **{limit: 10})(blocking_order if runtime == "def" else order)
     broker.run(shop.app)
     handle = task.submit()
     broker.advance(600)
