@@ -17,6 +17,7 @@ from tq.bench.load_generators import READY
 from tq.devserver.processes import Broker, Process, ProcessFailed, Sandbox, Settings, start_all, wait_until
 
 HANDLERS = "tq.bench.tasks"
+DEFAULT_QUEUE = "default"
 SETTINGS: Settings = {"limits": {"disk_free_min_bytes": 0}}
 START_DELAY_SECONDS = 0.05  # Time for every generator to notice its gate file.
 READY_SECONDS_MAX = 60.0
