@@ -4,12 +4,13 @@ The test's own client is current, so the broker must be 0.15.0 or newer.
 """
 
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
 from tests.integration.cluster.processes import eventually
 from tests.integration.upgrade.durable_orders import AFTER_APPROVAL, BEFORE_APPROVAL, LEDGER
+from tests.support import fork_server
+from tests.support.fork_server.preloads import AFTER_IMPORTS
 from tq import Client
 from tq.devserver.processes import Process, Sandbox
 
@@ -61,8 +62,9 @@ def _start_worker(sandbox: Sandbox, brokers: str, code: Path | None) -> Process:
 
 def _run(statement: str, brokers: str, code: Path | None) -> None:
     environ = {"PYTHONPATH": ":".join(map(str, filter(None, [code, HERE]))), "TQ_BROKERS": brokers}
-    program = f"from durable_orders import *; {statement}"
-    subprocess.run([sys.executable, "-P", "-c", program], env=environ, check=True, timeout=WAIT_S)
+    program = f"{AFTER_IMPORTS}from durable_orders import *; {statement}"
+    process = fork_server.run([sys.executable, "-c", program], cwd=HERE, env=environ, timeout=WAIT_S)
+    assert process.returncode == 0, process.stderr
 
 
 def take_effects(sandbox: Sandbox) -> dict[str, list[str]]:
