@@ -49,5 +49,5 @@ def test_simulator_detects_a_leader_that_serves_an_old_state(monkeypatch):
     )
     cluster = SimCluster(1)
     cluster.start_all()
-    with pytest.raises(InvariantViolation, match=f"format {old_format}"):
+    with pytest.raises(InvariantViolation, match=f"format {OLDEST_LIVE - 1}"):
         cluster.elect()
