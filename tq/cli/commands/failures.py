@@ -15,7 +15,6 @@ from tq.cli.base import (
     connect,
     get_env,
     parse_watch_interval,
-    reports_errors,
 )
 from tq.cli.console import print_message
 from tq.cli.output import render
@@ -29,11 +28,6 @@ UNSHORTENED_COLUMNS = ("error", "place")
 """The columns that identify a group. Users copy them into --error and --place."""
 
 
-def register(app: typer.Typer) -> None:
-    app.command("failures")(failures)
-
-
-@reports_errors
 def failures(
     context: typer.Context,
     watch: Watch = False,
@@ -57,9 +51,8 @@ def failures(
             env,
             common.output,
             every_s,
-            fetch=client.failures,
-            to_json=lambda groups: [render.to_json(group) for group in groups],
-            print_table=lambda groups, lines_max: _print_failures(env, groups, lines_max, wide),
+            client.failures,
+            lambda groups, lines_max: _print_failures(env, groups, lines_max, wide),
         )
 
 
