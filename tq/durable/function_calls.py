@@ -88,15 +88,16 @@ async def acall_function(context: DurableContext, function: Function, give_up_on
 
 
 def _begin_history(context: DurableContext, log: StepLog) -> bool:
-    """Write a first record if a time limit can end a task that has no history, and return whether it did.
+    """Write a first record if a time limit or another crash can end a task without a history. Return whether it did.
 
-    The broker unwinds only a task that has a history, and accepts no record after a deadline or a timeout.
+    The broker unwinds only a task that has a history, and accepts no record after it has ended the attempt.
     """
-    is_limited = context.deadline is not None or (context.timeout_ms is not None and has_used_attempts(context))
-    if not is_limited or log.children is None or log.writer.next_unsent_number or log.is_dry_run:
-        return False
-    log.append(EMPTY_ROW, continues=False)
-    return True
+    if log.children is None or log.writer.next_unsent_number or log.is_dry_run or context.side_state.omits_marks:
+        return False  # Before log format 15, which has introduced the marks, nothing unwinds.
+    if context.deadline is not None or context.crashes or (context.timeout_ms and has_used_attempts(context)):
+        log.append(EMPTY_ROW, continues=False)
+        log.precaution_count = log.writer.next_unsent_number
+    return log.precaution_count > 0
 
 
 class _Ending:

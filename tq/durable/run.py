@@ -185,12 +185,16 @@ def _record_end(context: DurableContext, step_log: StepLog, outcome: AttemptOutc
             # Such a history has no record that lists what to retry. A step whose latest record is a try runs again.
             for key, name in step_log.errors.rejected_results.items():
                 step_log.append(step_record.encode_try(key, name, 0), continues=False, tries=0)
-    if step_log.has_refused_cleanup and not step_log.writer.next_unsent_number:
+    has_postponed_block = step_log.children is not None and step_log.blocks and step_log.blocks.has_passed_over
+    if (step_log.has_refused_cleanup or has_postponed_block) and not step_log.writer.next_unsent_number:
         step_log.append(step_record.EMPTY_ROW, continues=False)  # The broker ignores the cleanup of an empty history.
     if context.has_tags and not has_succeeded and _leaves_cleanup_undone(step_log):
         step_log.write_notes()  # The broker recognizes only the exact rows.
         step_log.append(step_record.ABORTED_CLEANUP_ROW, continues=False)
-    if is_last and step_log.is_settled:
+    has_no_work = 0 < step_log.precaution_count == step_log.writer.next_unsent_number
+    if has_no_work and kind in (FAIL, SNOOZE) and not step_log.is_stopping and step_log.is_settled:
+        step_log.append(step_record.WITHDRAWAL_ROW, continues=False)
+    elif is_last and step_log.is_settled:
         step_log.write_notes()
         step_log.append_if_room(step_record.SETTLED_ROW)
 

@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 import trio
 
-from tq import App, Fatal, InvalidState, Retry, WaitTimeout, current, sleep, step
+from tq import App, Debounce, Fatal, InvalidState, Retry, WaitTimeout, current, limits, sleep, step
 from tq.testing import memory_broker
 
 DAY = 86_400
@@ -306,3 +306,57 @@ def test_block_runs_if_a_time_limit_ends_the_task_before_its_first_step(broker, 
     handle = task.submit()
     broker.advance(600)
     assert (handle.status().state, shop.log) == ("dead", ["refund"])
+
+
+@pytest.mark.parametrize("unique", ["key", Debounce("key", 1)])
+def test_deadline_does_not_keep_a_newer_submission_from_replacing_failed_arguments(broker, unique):
+    app, amounts = App(), []
+
+    @app.durable_task(name="order", unique=unique, deadline=DAY)
+    def order(amount: int) -> None:
+        amounts.append(amount)
+        if amount < 0:
+            raise ValueError(amount)
+
+    broker.run(app)
+    order.submit(-1)
+    broker.advance(2)
+    order.submit(1)
+    broker.advance(60)
+    assert amounts == [-1, 1]
+
+
+@pytest.mark.parametrize("deadline", [None, DAY])
+def test_block_runs_if_the_task_is_cancelled_after_a_failure_before_its_first_step(broker, deadline):
+    shop = Shop()
+
+    def order() -> None:
+        try:
+            raise ConnectionError
+        finally:
+            shop.refund()
+
+    handle = shop.start(broker, order, seconds=1, deadline=deadline, retry=Retry(max_attempts=9))
+    assert (handle.cancel(wait=600), shop.log) == ("cancelled", ["refund"])
+
+
+def test_block_runs_if_the_task_reaches_its_crash_limit_before_its_first_step(broker):
+    shop = Shop()
+
+    @shop.app.durable_task(name="order")
+    async def order() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await shop.arefund()
+
+    broker.use(shop.app)
+    handle = order.submit()
+    for _ in range(limits.CRASHES_MAX_DEFAULT):
+        worker = broker.worker(shop.app)
+        broker.advance(1)
+        worker.kill()
+        broker.advance(120)
+    broker.run(shop.app)
+    broker.advance(120)
+    assert (handle.status().reason, shop.log) == ("poison", ["refund"])

@@ -60,7 +60,7 @@ from tq.statemachine.durable import (
     retried_errors,
 )
 from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
-from tq.statemachine.log_formats import SHORT_ERRORS_FORMAT, START_RECORDS_FORMAT
+from tq.statemachine.log_formats import SHORT_ERRORS_FORMAT, START_RECORDS_FORMAT, UNWINDING_FORMAT
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
@@ -509,8 +509,18 @@ def read_last_record(txn: ReadTxn, task: t.Task) -> bytes:
     return b"" if row is None else row[TIME_BYTES:]
 
 
+def delete_if_withdrawn(ctx: ApplyContext, task: t.Task) -> None:
+    """Delete a step log that has no work, because any log keeps newer submissions from replacing or correcting a task.
+
+    The caller saves the task.
+    """
+    if ctx.state_format >= UNWINDING_FORMAT and read_last_record(ctx.txn, task) == step_record.WITHDRAWAL_ROW:
+        delete(ctx, task)
+        set_handovers(ctx.txn, task, 0)
+
+
 def delete(ctx: ApplyContext, task: t.Task) -> None:
-    """Delete the step log of a task that is being purged or continues as new."""
+    """Delete the step log of a task that is being purged, continues as new or has withdrawn the log."""
     header = read_header(ctx.txn, task)
     if not header.record_count:
         return
