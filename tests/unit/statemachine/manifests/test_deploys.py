@@ -201,3 +201,18 @@ def test_resume_wakes_rejected_calls_in_slices(format_, state, monkeypatch):
     assert [d.state(number) for number in (1, 2, 3)] == [state, state, "scheduled"]
     d.advance(c.Timer.LIMIT_RESUMED)
     assert d.state(3) == state
+
+
+def test_batch_with_published_options_waits_for_the_overrun_of_an_inherited_schedule() -> None:
+    """Release 0.15.0 creates such a batch on the general path, and all nodes must agree."""
+    d = Driver(format_=14)
+    d.open_session(types=("echo", "mail", *map(str, Feature)))
+    assert d.execute(c.ManifestDeclare(SESSION, [declaration("mail", "default", timeout_ms=5)], [])) is None
+    plan = {"expression": "@every 1h", "task": encode(Spec(bytes(16), "echo", b"", timeout_ms=5)), "overlap": "skip"}
+    d.apply(c.CronSet(d.new_operation_id(), "nightly", plan, "ana"), c.CronRun(id_of(1), "nightly"))
+    d.claim()
+    d.now_ms += 10_000
+    d.advance(c.Timer.TIMEOUT)
+    inheriting = Spec(id_of(2), "echo", b"", headers=(("tq-cron", "nightly"),))
+    d.apply(c.Submit([encode(inheriting), encode(Spec(id_of(3), "mail", b"", timeout_ms=5))]))
+    assert (d.state(2), d.state(3)) == ("scheduled", "pending")
