@@ -12,7 +12,7 @@ from tq.errors import ConfigError, InvalidRequest
 from tq.model.workflow_parts import GROUP_MARKERS
 from tq.serialization.annotations import SignatureProxy
 from tq.serialization.codecs import Codec, Hints, JsonCodec
-from tq.serialization.coercion import encode_coercing
+from tq.serialization.coercion import call_coercing, encode_coercing
 from tq.serialization.custom_codecs import guarded
 from tq.serialization.dropped_fields import passing_on
 from tq.serialization.json_values import SCALARS
@@ -126,7 +126,7 @@ class Definition:
         hints, result = resolve_hints(self.function, self.resources)
         return hints, _final_result_hint(result)
 
-    @property
+    @cached_property
     def hints(self) -> Hints:
         """The types of the parameters that callers pass, by name."""
         return self._hints[0]
@@ -221,18 +221,14 @@ class Definition:
             except InvalidRequest as error:
                 raise ConfigError(f"task {self.name}: {error.message}{advice}") from error
 
-    def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, bytes]:
-        """Serialize a call, and return ``(content type, payload)``.
-
-        Raises ``InvalidRequest`` for an invalid argument.
-        """
-        return encode_coercing(guarded(self.codec), *self.bind_call(args, kwargs))
-
-    def encode_partial_call(
-        self, args: tuple[Any, ...], kwargs: Mapping[str, Any], result_to: str
+    def encode_call(
+        self, args: tuple[Any, ...], kwargs: Mapping[str, Any], result_to: str | None = None
     ) -> tuple[str, bytes]:
-        """Like ``encode_call``, but leave out the parameter ``result_to``, which receives another task's result."""
-        return encode_coercing(guarded(self.codec), *self.bind_call(args, kwargs, result_to))
+        """Serialize a call without ``result_to``, the parameter that receives another task's result.
+
+        Return ``(content type, payload)``. Raises ``InvalidRequest`` for an invalid argument.
+        """
+        return call_coercing(guarded(self.codec).encode, *self.bind_call(args, kwargs, result_to))[1]
 
     def bind_call(
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any], result_to: str | None = None
@@ -243,7 +239,8 @@ class Definition:
         else:
             bound = self.parameters.bind_except(args, kwargs, result_to)
             hints = self.hints_except(frozenset({result_to}))
-        self._materialize_iterables(bound)
+        if self._iterable_parameters:
+            self._materialize_iterables(bound)
         if not bound and len(hints) == 1:
             self._fill_bytes_default(bound, hints)
         return bound, hints

@@ -131,7 +131,7 @@ class TaskNode:
     ) -> TaskNode:
         """Return a node that later changes to the arguments do not affect. Raises ``InvalidRequest``."""
         if result_to and (name := ResultParameter.parse(result_to).name):
-            encoded = task.definition.encode_partial_call(args, kwargs, name)
+            encoded = task.definition.encode_call(args, kwargs, name)
         else:
             encoded = task.definition.encode_call(args, kwargs)
         return cls(task, snapshot(args), snapshot(kwargs), encoded, after, result_to, role)

@@ -34,16 +34,15 @@ _LAST: Final[ContextVar[weakref.ref[ReadAhead] | None]] = ContextVar("tq_last_ha
 class ReadAhead:
     """One handle's link, window and fetched result. Threads may race on it, which costs at most a request."""
 
-    __slots__ = ("__weakref__", "app", "fetched", "id", "is_offered", "is_read", "next", "window")
+    next: weakref.ref[ReadAhead] | None = None
+    window = 0
+    fetched: FinishedTask | None = None
+    is_offered = False  # Whether a reply has included the task, even if its outcome was not kept.
+    is_read = False
 
     def __init__(self, app: AppInterface, id: bytes) -> None:
         self.app = app
         self.id = id
-        self.next: weakref.ref[ReadAhead] | None = None
-        self.window = 0
-        self.fetched: FinishedTask | None = None
-        self.is_offered = False  # Whether a reply has included the task, even if its outcome was not kept.
-        self.is_read = False
 
     def link(self) -> None:
         """Make this handle the successor of the one that the caller created last."""

@@ -117,30 +117,24 @@ RequestFactory = Callable[[int], m.Message]
 class Call:
     """One request that a caller is waiting for. Once ``done`` is true, either ``reply`` or ``error`` is set."""
 
-    __slots__ = (
-        "deadline_ms",
-        "done",
-        "due_ms",
-        "error",
-        "frame",
-        "is_abandoned",
-        "last_rejection",
-        "latest_ms",
-        "make_request",
-        "may_be_applied",
-        "number",
-        "poll_ms",
-        "rejected_on",
-        "rejected_since_ms",
-        "reply",
-        "reply_type",
-        "sent",
-        "sent_bytes",
-        "started_ms",
-        "subscription",
-        "transfer_ms",
-        "waiter",
-    )
+    # Most calls never change these, so they are defaults of the class.
+    latest_ms = 0  # How far transfers of large messages may postpone the deadline.
+    transfer_ms = 0  # The value of `Keepalive.transfer_ms` when that was set.
+    subscription: Subscription | None = None  # The subscription that this call opens.
+    frame: bytes | None = None  # The encoded request, until it is sent.
+    reply_type = 0  # The message type of the expected reply.
+    done = False
+    is_abandoned = False  # Whether the broker was asked to release the tasks in a reply that the caller never took.
+    sent = False  # Whether the request was ever written to a connection.
+    sent_bytes = 0  # The size of the request that was written last.
+    may_be_applied = False  # Whether an earlier copy of the request ended with an unknown outcome.
+    reply: Any = None
+    error: TqError | None = None
+    last_rejection: TqError | None = None  # The last retryable rejection.
+    rejected_on: Connection | None = None  # The connection that has been rejecting the call.
+    rejected_since_ms = 0
+    due_ms = 0  # When a postponed call is sent.
+    poll_ms: int | None = None  # How long one of the `READ_POLLS` may wait at the broker.
 
     def __init__(
         self, number: int, make_request: RequestFactory, started_ms: int, deadline_ms: int | None, waiter: Any
@@ -149,26 +143,7 @@ class Call:
         self.make_request = make_request
         self.started_ms = started_ms
         self.deadline_ms = deadline_ms
-        self.latest_ms = 0  # How far transfers of large messages may postpone the deadline.
-        self.transfer_ms = 0  # The value of `Keepalive.transfer_ms` when that was set.
-        # The lock or event on which the caller sleeps, or None.
-        self.waiter = waiter
-        self.subscription: Subscription | None = None  # The subscription that this call opens.
-        self.frame: bytes | None = None  # The encoded request, until it is sent.
-        self.reply_type = 0  # The message type of the expected reply.
-        self.done = False
-        # Whether the broker was asked to release the tasks in a reply that the caller never took.
-        self.is_abandoned = False
-        self.sent = False  # Whether the request was ever written to a connection.
-        self.sent_bytes = 0  # The size of the request that was written last.
-        self.may_be_applied = False  # Whether an earlier copy of the request ended with an unknown outcome.
-        self.reply: Any = None
-        self.error: TqError | None = None
-        self.last_rejection: TqError | None = None  # The last retryable rejection.
-        self.rejected_on: Connection | None = None  # The connection that has been rejecting the call.
-        self.rejected_since_ms = 0
-        self.due_ms = 0  # When a postponed call is sent.
-        self.poll_ms: int | None = None  # How long one of the `READ_POLLS` may wait at the broker.
+        self.waiter = waiter  # The lock or event on which the caller sleeps, or None.
 
 
 @attrs.define(eq=False)

@@ -29,8 +29,7 @@ class _Placeholder:
     def __get__(self, instance: object, owner: type) -> Any:
         cls, namespace = self._cls, self._namespace
         copy = types.new_class(cls.__name__, types.get_original_bases(cls), {}, lambda body: body.update(namespace))
-        frozen = attrs.frozen(copy)  # Without this reference, the garbage collector could empty its dictionary.
-        generated = vars(frozen)
+        generated = vars(attrs.frozen(copy, slots=False))
         for name in _GENERATED:
             if name not in namespace:
                 setattr(cls, name, generated[name])

@@ -185,8 +185,16 @@ def test_spec_from_a_template_can_be_evolved() -> None:
     assert changed == TaskSpec("t", b"p", queue="other", content_type=wire.JSON)
 
 
+def test_template_follows_headers_that_are_changed_in_place() -> None:
+    headers = {"trace": "1"}
+    template = SpecTemplate(TaskSpec("t", headers=headers))
+    for trace in "112":
+        headers["trace"] = trace
+        assert parse(encode(template.spec(b""), ID)).headers == (("trace", trace),)
+
+
 def test_unencodable_template_is_rejected() -> None:
     with pytest.raises(InvalidRequest, match="delay"):
-        SpecTemplate(TaskSpec("t", delay="x"))  # type: ignore[arg-type]
+        encode(SpecTemplate(TaskSpec("t", delay="x")).spec(b""), ID)  # type: ignore[arg-type]
     with pytest.raises(InvalidRequest, match="payload"):
         encode(SpecTemplate(TaskSpec("t")).spec("text"), ID)  # type: ignore[arg-type]

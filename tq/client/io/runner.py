@@ -5,12 +5,16 @@ uses its simulated cluster. All of them run every operation in the same way.
 """
 
 from abc import ABC, abstractmethod
+from itertools import filterfalse
+from operator import attrgetter
 from typing import Any
 
 from tq.client.effects import AwaitReply, Effect, Operation, Pause, SendRequest, StartRequest, Subscribe
 from tq.client.requests import Call, RequestFactory, Subscription
 from tq.errors import TqError
 from tq.util.suggested_commands import address_commands
+
+_is_done = attrgetter("done")
 
 
 class Runner(ABC):
@@ -39,7 +43,7 @@ class Runner(ABC):
                     effect = operation.send(value)
         except StopIteration as stop:
             result: T = stop.value
-            started_calls[:] = [call for call in started_calls if not call.done]  # Finished calls need no cleanup.
+            started_calls[:] = filterfalse(_is_done, started_calls)  # Finished calls need no cleanup.
             return result
         except TqError as error:
             _add_address(error, self.address)
