@@ -23,6 +23,7 @@ from tq.client.filters import check_owner
 from tq.client.ids import to_text
 from tq.client.models import Changed, Explanation, Page, TaskInfo
 from tq.client.operations.bulk_jobs import BulkOperations
+from tq.client.operations.outbox_search import OWNER_SEARCHES
 from tq.client.operations.schedules import ScheduleOperations
 from tq.client.validation import duration_ms
 from tq.errors import InvalidRequest, InvalidState, NotFound, TqError, WaitTimeout
@@ -45,6 +46,8 @@ ADVICE: Final = {
     "work yourself and run `tq purge ID`.",
     "shared": "Another owner shares this task. When it has finished and its result was read, run `tq purge ID`.",
     "unfinished": "The task or its cleanup has not finished. `tq explain ID` shows what it is waiting for.",
+    "outbox": "The task is still in the outbox, and would run later. Commit its transaction, and run a worker or "
+    "`manage.py tq_outbox --once`.",
     "needed": "Another task or a hook still needs this task, or it was submitted during the erasure.",
     "declared": "An app declares this schedule, so it was only paused. Remove it from the code.",
 }
@@ -81,6 +84,7 @@ class ErasureOperations(BulkOperations, ScheduleOperations):
 
         The call returns only if no task, promise or schedule of the owner is left. It keeps failed cleanups, and tasks
         that another owner shares. You can repeat it. The brokers' journals and your backups still hold the data.
+        In a Django project, it also waits until the project's outbox has sent the owner's tasks.
 
         Args:
             owner: The owner, as in the task option ``owner``.
@@ -129,17 +133,18 @@ class _Eraser:
         self._is_restricted = (yield from self._check(is_start=True)).is_restricted
         pause_ms, is_first, is_last = POLL_MS_MIN, True, False
         while True:
+            unsent = self._list_unsent()  # This comes first, because a row is deleted only after its task was created.
             schedules = yield from self._remove_schedules()
             tasks = yield from self._list_tasks()
-            if not tasks and not schedules and (yield from self._check_hidden(tasks, {}, schedules)).is_erased:
+            if not (tasks or schedules or unsent) and (yield from self._check_hidden(tasks, {}, schedules)).is_erased:
                 return self.result
             causes = yield from self._find_causes(tasks)
             kept = _add_needed(causes, tasks, self._blockers)
             is_waiting = "unfinished" in causes.values()
-            if not is_waiting and len(kept) == len(tasks) and (tasks or schedules):
+            if not (is_waiting or unsent) and len(kept) == len(tasks) and (tasks or schedules):
                 raise self._build_error(InvalidState, tasks, causes, schedules)
             if is_last:
-                raise self._build_error(WaitTimeout, tasks, causes, schedules)
+                raise self._build_error(WaitTimeout, tasks, causes, schedules + unsent)
             is_last = not is_first and self._operations.clock.monotonic_ms() >= end_ms
             is_first = False
             if targets := [task for task in tasks if _must_cancel(task) and task.id not in self._cancelled]:
@@ -197,6 +202,10 @@ class _Eraser:
                     yield from self._operations.pause_cron(schedule.name, "its owner is being erased")
                 remaining.append(_describe("schedule", schedule.name, schedule.type, "paused", "declared"))
         return remaining
+
+    def _list_unsent(self) -> list[dict[str, str]]:
+        specs = [spec for search in OWNER_SEARCHES for spec in search(self._owner)]
+        return [_describe("task", to_text(spec.id), spec.type, "unsent", "outbox") for spec in specs]
 
     def _list_tasks(self) -> Operation[list[TaskInfo]]:
         tasks: list[TaskInfo] = []

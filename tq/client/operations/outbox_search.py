@@ -1,16 +1,19 @@
-"""Keeps a cancellation from reporting that a task does not exist, while it is still in a framework's outbox."""
+"""Keeps a cancellation or an erasure from missing a task that is still in a framework's outbox."""
 
 from collections.abc import Callable, Collection, Generator
 from typing import Any, Final
 
 from tq.client.ids import to_text
 from tq.errors import InvalidState, NotFound
+from tq.model.task_spec import Spec
 
 Target = bytes | str
 """The ID of a task or group, or a unique key."""
 
 OUTBOX_SEARCHES: Final[list[Callable[[Collection[Target]], set[Target] | None]]] = []
 """Framework hooks that return the targets that are in their outbox, or None if they have no outbox."""
+OWNER_SEARCHES: Final[list[Callable[[str], list[Spec]]]] = []
+"""Framework hooks that return an owner's tasks that are waiting in their outbox."""
 
 
 def search_outbox(targets: Collection[Target]) -> set[Target] | None:

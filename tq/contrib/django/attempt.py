@@ -5,13 +5,13 @@ from collections.abc import Iterable
 from traceback import format_exception
 from typing import Any, Final
 
-from django.tasks import TaskContext, TaskResult, TaskResultStatus, task_backends
+from django.tasks import TaskContext, TaskResultStatus, task_backends
 from django.tasks.base import TaskError
 from django.utils import timezone
 
 from tq.attempt.outcomes import Result, outcome_of_result
 from tq.contrib.django.results import get_enqueue_time
-from tq.contrib.django.task_encoding import apply_submit_options, set_frozen_fields
+from tq.contrib.django.task_encoding import apply_submit_options, create_result, set_frozen_fields
 from tq.model.enums import FAIL
 from tq.util.credentials import mask_headers
 from tq.worker.context import AttemptContext
@@ -31,7 +31,7 @@ class Attempt:
         # `context.attempt` starts at 1 and does not count the attempts whose worker crashed.
         earlier_attempts = context.attempt + context.crashes - 1
         now = timezone.now()
-        self.result = TaskResult(
+        self.result = create_result(
             task=apply_submit_options(task, alias, context.queue, context.headers),
             id=context.id,
             status=TaskResultStatus.RUNNING,
@@ -40,7 +40,7 @@ class Attempt:
             finished_at=None,
             last_attempted_at=now,
             args=list(args),
-            kwargs=kwargs,
+            kwargs=dict(kwargs),
             backend=alias,
             errors=[],
             # Django counts attempts by the length of this list.

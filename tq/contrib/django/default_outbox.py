@@ -30,6 +30,9 @@ from tq.contrib.django.commit_outbox import submit_on_commit
 from tq.contrib.django.delivery import send_or_store, send_rows
 from tq.contrib.django.outbox import TransactionOutbox, get_outbox_alias
 from tq.contrib.django.real_brokers import is_testing
+from tq.contrib.outbox.database import is_missing_table
+from tq.model.owners import owner_of, owner_tag
+from tq.model.task_spec import Spec
 from tq.system import RealClock
 
 _MIGRATING: Final[WeakSet[Any]] = WeakSet()  # The connections on which `migrate` is running.
@@ -117,22 +120,42 @@ class DefaultOutbox:
             after_commit(enclosing, submit_tq_tasks, undo=partial(outbox_table.withdraw, connection, seqs))
 
 
-# ---- Searching for the tasks that a caller wants to cancel ----
+# ---- Searching for the tasks that a caller wants to cancel or erase ----
 
 
 def find_in_outbox(targets: Collection[Target]) -> set[Target] | None:
     """Return those of the IDs and unique keys that unsent rows have, or None if the project has no outbox."""
+    with suppress(Error):  # The brokers' answer stands, as it does for an outbox that tq cannot see.
+        return _read_outbox(lambda connection: set(targets).intersection(_list_targets(connection, targets)))
+    return None
+
+
+def find_owned(owner: str) -> list[Spec]:
+    """Return the owner's tasks in unsent rows. Raises the database's error, because an erasure must not guess."""
+
+    def read(connection: Any) -> list[Spec]:
+        rows = outbox_table.search(connection, [owner_tag(owner)])
+        return [spec for _created_ms, data in rows for spec in read_row(data)[0] if owner_of(spec.tags) == owner]
+
+    try:
+        return _read_outbox(read) or []
+    except Error as error:
+        if not is_missing_table(error):
+            raise
+    return []
+
+
+def _read_outbox[T](read: Callable[[Any], T]) -> T | None:
+    """Call ``read`` with a connection to the outbox's database, or return None if the project has no outbox."""
     if (alias := get_relayed_alias()) is None:
         return None
 
-    def search(connection: Any) -> set[Target]:
+    def read_safely(connection: Any) -> T:
         # A failed query must not break the caller's transaction.
         with transaction.atomic(using=alias) if connection.in_atomic_block else nullcontext():
-            return set(targets).intersection(_list_targets(connection, targets))
+            return read(connection)
 
-    with suppress(Error):  # The brokers' answer stands, as it does for an outbox that tq cannot see.
-        return call_with_connection(alias, search)
-    return None
+    return call_with_connection(alias, read_safely)
 
 
 def _list_targets(connection: Any, wanted: Collection[Target]) -> Iterator[Target]:

@@ -16,6 +16,7 @@ from tq.contrib.django import outbox_table
 from tq.contrib.django.async_transactions import call_in_autocommit
 from tq.contrib.django.commit_outbox import send_or_report, send_request, split_into_requests
 from tq.contrib.django.outbox import store
+from tq.contrib.django.row_deletion import delete_delivered
 from tq.contrib.outbox.cluster_records import ClusterRecords, list_addresses
 from tq.contrib.outbox.postgresql import execute
 from tq.contrib.outbox.relay import wake_relays
@@ -28,7 +29,7 @@ SEND_TIMEOUT_S: Final = 1.0
 OUTAGE_MS: Final = 5_000
 """How long commits leave their tasks to the relays after the brokers have not responded, instead of waiting again."""
 OLDER_ROWS_MAX: Final = 200
-"""The most rows that a commit searches for its keys. With a longer backlog, a task that has a key joins the backlog."""
+"""The length of a backlog that a commit no longer searches for its keys. A task that has a key then joins it."""
 
 log: Final = get_submission_logger("tq.outbox")
 _UNAVAILABLE_UNTIL_MS: Final[WeakKeyDictionary[AppInterface, int]] = WeakKeyDictionary()
@@ -63,7 +64,7 @@ def send_rows(app: AppInterface, connection: Any, entries: list[OutboxEntry], cr
             [seq for seq, outcome in zip(seqs, outcomes, strict=True) if outcome is wanted]
             for wanted in (_Outcome.DELIVERED, _Outcome.UNSENT)
         )
-        outbox_table.change_rows(connection, "DELETE FROM tq_outbox", delivered)
+        delete_delivered(connection, entries, delivered, created_ms)
         outbox_table.change_rows(connection, "UPDATE tq_outbox SET sent_ms = NULL", unsent)
     except Error as error:
         log.info("tq: a worker will finish sending the rows of this commit, after a database error: %s", error)
@@ -115,7 +116,7 @@ def introduce_cluster(app: AppInterface, alias: str) -> None:
 
 
 def _collect_keys(entries: list[OutboxEntry]) -> set[outbox_table.Key]:
-    return {key for entry in entries for key in outbox_table.list_keys(entry.data)}
+    return {key for entry in entries for key in outbox_table.list_keys(entry.specs)}
 
 
 def _may_overtake(connection: Any, entries: list[OutboxEntry], first_seq: int) -> bool:
@@ -123,11 +124,13 @@ def _may_overtake(connection: Any, entries: list[OutboxEntry], first_seq: int) -
         return False
     with connection.cursor() as cursor:
         cursor.execute(
-            f"SELECT data FROM tq_outbox WHERE error IS NULL AND seq < %s ORDER BY seq LIMIT {OLDER_ROWS_MAX}",
+            f"SELECT sent_ms FROM tq_outbox WHERE error IS NULL AND seq < %s ORDER BY seq LIMIT {OLDER_ROWS_MAX}",
             [first_seq],
         )
-        older = [bytes(data) for (data,) in cursor.fetchall()]
-    return len(older) == OLDER_ROWS_MAX or any(not keys.isdisjoint(outbox_table.list_keys(data)) for data in older)
+        marks = [sent_ms for (sent_ms,) in cursor.fetchall()]
+    if len(marks) == OLDER_ROWS_MAX and None in marks:  # Marked rows are no backlog: they may only await deletion.
+        return True
+    return bool(marks) and outbox_table.find_oldest_with_key(connection, keys, first_seq) is not None
 
 
 def _send(app: AppInterface, entries: list[OutboxEntry], created_ms: int) -> list[_Outcome]:

@@ -1,7 +1,7 @@
 """Inserts and searches outbox rows through a Django connection. The ORM would use the current thread's instead."""
 
 import sqlite3
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import nullcontext
 from itertools import batched
 from typing import Any, Final
@@ -14,6 +14,7 @@ from tq.contrib.outbox.database import read_mysql_code
 from tq.contrib.outbox.inserts import COLUMNS, build_rows, explain_missing_table
 from tq.limits import BATCH_TASKS_MAX, MIB
 from tq.model.cbor import dumps
+from tq.model.task_spec import Spec
 
 MIGRATE_REMEDY: Final = "run `manage.py migrate`."
 UNSUPPORTED_VENDORS: Final = ("oracle", "microsoft")
@@ -77,11 +78,11 @@ def insert_if_writable(
     return None
 
 
-def change_rows(connection: Any, statement: str, seqs: list[int]) -> None:
-    """Apply an UPDATE or DELETE statement to the rows with these numbers."""
+def change_rows(connection: Any, statement: str, seqs: list[int], condition: str = "") -> None:
+    """Apply an UPDATE or DELETE statement to the rows with these numbers. ``condition`` continues its WHERE clause."""
     for part in batched(seqs, BATCH_TASKS_MAX, strict=False):
         with connection.cursor() as cursor:
-            cursor.execute(f"{statement} WHERE seq IN ({', '.join(map(str, part))})")
+            cursor.execute(f"{statement} WHERE seq IN ({', '.join(map(str, part))}){condition}")
 
 
 def withdraw(connection: Any, seqs: list[int]) -> None:
@@ -127,9 +128,8 @@ def _insert_in_pieces(connection: Any, cursor: Any, row: tuple[Any, ...]) -> int
 # ---- Searching ----
 
 
-def list_keys(data: bytes) -> Iterator[Key]:
-    """Yield the keys of a row's tasks."""
-    for spec in read_row(data)[0]:
+def list_keys(specs: Iterable[Spec]) -> Iterator[Key]:
+    for spec in specs:
         if spec.order_key is not None:
             yield "order", spec.order_key
         if spec.unique is not None:
@@ -138,16 +138,17 @@ def list_keys(data: bytes) -> Iterator[Key]:
             yield "debounce", spec.debounce[0]
 
 
-def find_oldest_with_key(connection: Any, keys: set[Key]) -> int | None:
-    """Return the creation time of the first waiting row that has one of the keys, or None."""
-    rows = search(connection, [text for _kind, text in keys])
-    return next((created_ms for created_ms, data in rows if not keys.isdisjoint(list_keys(data))), None)
+def find_oldest_with_key(connection: Any, keys: set[Key], before: int | None = None) -> int | None:
+    """Return the creation time of the first waiting row that has one of the keys, or None. See ``search``."""
+    rows = search(connection, [text for _kind, text in keys], before)
+    return next((created_ms for created_ms, data in rows if not keys.isdisjoint(list_keys(read_row(data)[0]))), None)
 
 
-def search(connection: Any, values: Collection[bytes | str]) -> Iterator[tuple[int, bytes]]:
+def search(connection: Any, values: Collection[bytes | str], before: int | None = None) -> Iterator[tuple[int, bytes]]:
     """Yield the creation time and the data of the waiting rows that may contain one of these IDs or keys.
 
-    The database looks for their encodings, which is far quicker than decoding every row.
+    The database looks for their encodings, which is far quicker than decoding every row. With ``before``, only rows with
+    a lower number count.
     """
     encodings = [
         value if isinstance(value, bytes) else dumps(value.encode(errors="replace").decode()) for value in values
@@ -156,6 +157,7 @@ def search(connection: Any, values: Collection[bytes | str]) -> Iterator[tuple[i
         encodings = []
     contains = "INSTR(data, %s) > 0" if connection.vendor == "sqlite" else "POSITION(%s IN data) > 0"
     condition = f" AND ({' OR '.join([contains] * len(encodings))})" if encodings else ""
+    condition += "" if before is None else f" AND seq < {before}"
     query = f"SELECT seq, created_ms, data FROM tq_outbox WHERE error IS NULL AND seq > %s{condition} ORDER BY seq"
     after = 0
     while True:

@@ -14,6 +14,7 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.conf import settings
 from django.core.management import call_command
+from django.core.signals import request_finished, request_started
 from django.db import Error, connection, connections, transaction
 from django.tasks import default_task_backend, signals, task
 from django.test.utils import CaptureQueriesContext, override_settings
@@ -21,8 +22,8 @@ from django.test.utils import CaptureQueriesContext, override_settings
 from tests.support.mariadb import mariadb
 from tests.support.postgresql import postgresql
 from tests.unit.contrib import django_site  # noqa: F401  # Importing it configures Django.
-from tq import BrokerUnavailable, Conflict, Debounce, InvalidState, NotFound, Unique, group
-from tq.contrib.django import app, delivery, direct_submissions, on_commit, outbox_table
+from tq import BrokerUnavailable, Conflict, Debounce, InvalidState, NotFound, Unique, WaitTimeout, group
+from tq.contrib.django import app, delivery, direct_submissions, on_commit, outbox_table, row_deletion
 from tq.contrib.django.models import OutboxRow
 from tq.contrib.outbox.database import is_missing_table
 from tq.limits import MIB
@@ -384,6 +385,84 @@ def test_commit_costs_an_insert_and_a_deletion_per_task(site):
         transaction.on_commit(partial(mail.enqueue, 3))
         note.options(unique="key").submit(4)
     assert list(queries) == []
+
+
+# ---- Deleting delivered rows ----
+
+
+@contextmanager
+def serving_request(*, is_finished=True):
+    request_started.send(None)
+    try:
+        yield
+    finally:
+        if not is_finished:  # The process dies.
+            row_deletion._REQUEST.postponed = None
+        request_finished.send(None)
+
+
+def test_request_deletes_its_rows_after_the_response(site):
+    with serving_request():
+        transaction.atomic()(mail.enqueue)(1)
+        assert (site.take(), OutboxRow.objects.count()) == ([1], 1)
+    assert connection.connection is None, "the deletion must not open the connection again"
+    assert not OutboxRow.objects.exists()
+
+
+@pytest.mark.parametrize("fate", ["pending", "updated", "cancelled", "purged"])
+def test_row_that_outlives_its_request_is_only_a_duplicate(site, fate):
+    with serving_request(is_finished=False):
+        handle = transaction.atomic()(note.submit)(1)
+    assert (site.take(), OutboxRow.objects.count()) == ([1], 1)
+    if fate == "updated":
+        site.client.update(handle.id, payload=b'{"number":2}')
+    elif fate != "pending":
+        handle.cancel()
+    if fate == "purged":
+        site.client.purge(handle.id)
+    site.relay()
+    states = {"cancelled": ["cancelled"], "purged": []}.get(fate, ["pending"])
+    assert [each.state for each in site.client.list_all()] == states
+
+
+def test_row_with_a_key_an_owner_or_a_delay_does_not_outlive_its_commit(site):
+    keys = [{"unique": "a"}, {"unique": Debounce("b", 60)}, {"order_key": "c"}, {"idempotency_key": "d"}]
+    with serving_request(is_finished=False):
+        for options in [*keys, {"owner": "e"}, {"delay": 60}]:
+            transaction.atomic()(note.options(**options).submit)(1)
+            assert not OutboxRow.objects.exists(), options
+
+
+def test_rows_that_await_deletion_do_not_block_a_task_with_a_key(site, monkeypatch):
+    monkeypatch.setattr(delivery, "OLDER_ROWS_MAX", 2)
+    with serving_request():
+        transaction.atomic()(note.submit_many)([(1,), (2,)])
+        transaction.atomic()(note.options(order_key="a").submit)(3)
+        assert site.take() == [1, 2, 3]
+
+
+def test_late_deletion_spares_another_row_with_the_same_number(site):
+    with serving_request():
+        transaction.atomic()(note.submit)(1)
+        OutboxRow.objects.update(created_ms=1)
+    assert OutboxRow.objects.exists()
+
+
+# ---- Erasure ----
+
+
+@pytest.mark.parametrize("submit", ["submit", "workflow"])
+def test_erasure_does_not_succeed_before_the_owners_rows_are_sent(site, submit):
+    with site.outage(), transaction.atomic():
+        submitters(note.options(owner="ann"))[submit](1)
+        note.options(owner="anna").submit(2)
+    assert site.client.erase("an").purged == 0
+    with pytest.raises(WaitTimeout) as raised:
+        site.client.erase("ann", timeout=1)
+    assert [each["cause"] for each in raised.value.detail["remaining"]] == ["outbox"]
+    site.relay()
+    assert site.client.erase("ann").purged
+    assert site.take() == [2]
 
 
 # ---- Outside a transaction ----
