@@ -13,16 +13,16 @@ from collections.abc import Callable, Collection
 from typing import Any, Final, Protocol
 
 from tq import limits
-from tq.attempt.backoff import Backoff, Decision
 from tq.attempt.info import AttemptInfo
-from tq.attempt.inputs import Inputs
-from tq.attempt.interruptible_wait import InterruptibleWait
-from tq.attempt.log_capture import LogCapture
 from tq.attempt.outcomes import ContinueRequest, PermanenceCheck
 from tq.attempt.requests import Callback, Progress, Request, RowAdder
-from tq.attempt.value_outbox import ValueOutbox
 from tq.protocol.outcomes import AttemptOutcome
 from tq.util.interrupt_safe import new_lock
+lazy from tq.attempt.backoff import Backoff, Decision
+lazy from tq.attempt.inputs import Inputs
+lazy from tq.attempt.interruptible_wait import InterruptibleWait
+lazy from tq.attempt.log_capture import LogCapture
+lazy from tq.attempt.value_outbox import ValueOutbox
 
 POLLING_MS_MIN: Final = 2_000
 LAZY_INIT_LOCK: Final = new_lock()

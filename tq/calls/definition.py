@@ -6,7 +6,6 @@ from operator import or_
 from typing import Any, NamedTuple, get_args, get_origin
 
 from tq.calls.arguments import Parameters
-from tq.calls.identity import ArgumentRule
 from tq.calls.resource_marker import requested_resources
 from tq.errors import ConfigError, InvalidRequest
 from tq.model.workflow_parts import GROUP_MARKERS
@@ -24,6 +23,7 @@ from tq.util.event_loop import is_async_callable
 from tq.util.libraries import find_message_format
 from tq.util.running_task import may_be_replayed
 from tq.verdicts import Fatal
+lazy from tq.calls.identity import ArgumentRule
 lazy from tq.serialization.type_hashes import hash_result_type
 
 

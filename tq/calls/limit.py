@@ -7,8 +7,6 @@ from typing import Any, Literal
 
 import attrs
 
-from tq.attempt.charges import charges_of
-from tq.attempt.logger import warn
 from tq.client.validation import check_bool, normalize_number, normalize_rate, reject_ambiguous_enum
 from tq.errors import ConfigError, InvalidRequest
 from tq.limits import LIMIT_UNITS_MAX
@@ -16,6 +14,8 @@ from tq.model import named_limits
 from tq.model.manifest import LimitDeclaration
 from tq.util.running_task import CURRENT_CONTEXT
 from tq.util.user_keys import KEY_RULE, KeyValue, as_key
+lazy from tq.attempt.charges import charges_of
+lazy from tq.attempt.logger import warn
 
 Kind = Literal["rate", "concurrency", "quota"]
 Cost = float | Callable[..., float]

@@ -6,13 +6,13 @@ from contextvars import ContextVar
 from typing import Any, Final, NoReturn
 
 from tq import limits
-from tq.attempt.backoff import Decision
 from tq.attempt.state import LAZY_INIT_LOCK, AttemptState
 from tq.durable.history.rules import LOW_LEVEL_RULE, HistoryRule
 from tq.model.enums import RUN_HEADER
 from tq.util.running_task import CURRENT_CONTEXT, CURRENT_STEP, OWN_STEP_LOG
 from tq.util.units import Seconds
 from tq.verdicts import Stopped
+lazy from tq.attempt.backoff import Decision
 lazy from tq.durable.replay.step_log import StepLog
 
 __all__ = [

@@ -25,6 +25,7 @@ from tq.serialization.pydantic_models import root_model_type
 from tq.serialization.resolve_field_types import Namespace, field_types
 from tq.serialization.typed_json import CONCRETE_TYPES, UnresolvedHint, unwrap_hint
 from tq.serialization.unions import is_union, union_members
+from tq.util.lazy_attrs import lazy_frozen
 
 STREAM_TYPES: Final[dict[bool, tuple[Any, ...]]] = {
     False: (abc.Iterable, abc.Iterator),
@@ -65,7 +66,7 @@ def distinct(types: Iterable[Any]) -> list[Any]:
     return list({id(hint): hint for hint in types}.values())
 
 
-@attrs.frozen
+@lazy_frozen
 class ListShape:
     """A type that can be built from a list.
 

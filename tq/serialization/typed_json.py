@@ -84,11 +84,12 @@ from tq.serialization.unions import (
     name_members,
     union_members,
 )
+from tq.util.lazy_attrs import lazy_frozen
 
 WRAPPERS_MAX: Final = 100
 
 
-@attrs.frozen
+@lazy_frozen
 class UnresolvedHint:
     """A placeholder for a type hint that refers to an undefined name."""
 

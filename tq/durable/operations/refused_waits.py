@@ -11,14 +11,11 @@ from collections import OrderedDict
 from contextlib import suppress
 from typing import Final, NoReturn
 
-from tq.attempt.programming_errors import misplaced_call_error
 from tq.calls.effects import Effects, client_call
 from tq.calls.interfaces import AppInterface
 from tq.client.models import TaskInfo
 from tq.client.sync_client import Client
 from tq.durable.context import CURRENT, DurableContext
-from tq.durable.operations.pauses import pause_at
-from tq.durable.operations.submit_records import record_early_submissions
 from tq.errors import WaitTimeout
 from tq.limits import NAME_CHARS_MAX
 from tq.model import step_record
@@ -26,6 +23,9 @@ from tq.model.divergence import WAIT_REFUSAL, Cause, Divergence
 from tq.util.running_task import CURRENT_STEP
 from tq.util.units import Seconds, as_optional_seconds
 from tq.verdicts import Fatal, Stopped
+lazy from tq.attempt.programming_errors import misplaced_call_error
+lazy from tq.durable.operations.pauses import pause_at
+lazy from tq.durable.operations.submit_records import record_early_submissions
 lazy from tq.durable.replay.call_sites import current_site
 lazy from tq.durable.replay.step_log import StepLog
 

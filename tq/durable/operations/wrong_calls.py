@@ -5,16 +5,16 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NoReturn, cast
 
-from tq.attempt.logger import warn
-from tq.attempt.programming_errors import MISPLACED, misplaced_call_error
 from tq.calls.definition import Definition
 from tq.durable.context import CURRENT, DurableContext, context_outside_step
-from tq.durable.operations.pauses import pause_at
-from tq.durable.replay.branches import STARTED_OPERATIONS
 from tq.errors import InvalidState
 from tq.util.running_task import CURRENT_STEP
 from tq.util.warn_once import OnceLogger
 from tq.verdicts import Stopped
+lazy from tq.attempt.logger import warn
+lazy from tq.attempt.programming_errors import MISPLACED, misplaced_call_error
+lazy from tq.durable.operations.pauses import pause_at
+lazy from tq.durable.replay.branches import STARTED_OPERATIONS
 lazy from tq.durable.replay.call_sites import CallSite, current_site
 
 _OLD_MISTAKES: Final = OnceLogger()

@@ -33,13 +33,13 @@ from typing import Any, Final
 
 import attrs
 
-from tq.runtime.asyncio_tasks import futures_waiting_for, has_unretrieved_exception
 from tq.runtime.frames import current_frames
 from tq.util.event_loop import current_loop_library, current_loop_task
 from tq.util.running_task import CURRENT_CONTEXT as CURRENT_CONTEXT
 from tq.util.running_task import CURRENT_STEP as CURRENT_STEP
 from tq.util.running_task import REPLAYED_STEP_LOG as REPLAYED_STEP_LOG
 from tq.verdicts import Stopped, parts_of
+lazy from tq.runtime.asyncio_tasks import futures_waiting_for, has_unretrieved_exception
 
 PREVIOUS_STEP_KEY: Final[ContextVar[bytes]] = ContextVar("tq_before", default=b"")
 """The key of this branch's previous step. A new branch inherits the value that its parent had when it started."""
