@@ -122,6 +122,7 @@ class JsonCodec:
         self._options = form
         self._argument_caches: dict[int, _ArgumentCache] = {}  # By the `id` of a function's parameter types.
         self._result_converters = ConverterCache(form)
+        self._checked_types = ConverterCache()  # Tasks share types, and a worker checks each task a second time.
 
     # ---- Encoding and decoding -----------------------------------------------------------------------
 
@@ -187,7 +188,7 @@ class JsonCodec:
         With ``may_be_unknown``, the hint may refer to names that are not defined yet.
         """
         try:
-            build_converter(hint)
+            self._checked_types.get(hint)
         except UnresolvedTypeError as error:
             if not may_be_unknown:
                 raise _to_invalid_request(what, error.problem) from error
@@ -335,8 +336,8 @@ def _cache_key(hint: Any) -> Hashable:
     """
     if type(hint) is UnionType:
         return (UnionType, *map(_cache_key, hint.__args__))
-    if type(hint) is GenericAlias and hint.__origin__ is list:
-        return (list, *map(_cache_key, hint.__args__))
+    if type(hint) is GenericAlias and hint.__origin__ in (list, dict):
+        return (hint.__origin__, *map(_cache_key, hint.__args__))
     return id(hint)
 
 

@@ -147,8 +147,8 @@ def find_oldest_with_key(connection: Any, keys: set[Key], before: int | None = N
 def search(connection: Any, values: Collection[bytes | str], before: int | None = None) -> Iterator[tuple[int, bytes]]:
     """Yield the creation time and the data of the waiting rows that may contain one of these IDs or keys.
 
-    The database looks for their encodings, which is far quicker than decoding every row. With ``before``, only rows with
-    a lower number count.
+    The database looks for their encodings, which is far quicker than decoding every row. With ``before``, only rows
+    with a lower number count.
     """
     encodings = [
         value if isinstance(value, bytes) else dumps(value.encode(errors="replace").decode()) for value in values
