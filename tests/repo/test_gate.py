@@ -10,7 +10,8 @@ import tq
 
 ROOT = Path(tq.__file__).parent
 ENCODERS = {
-    "client/gate.py _encode": "the gate",
+    "client/gate.py _encode_submission": "the gate",
+    "client/gate.py admit_deferred": "the gate",
     "app/declarations.py describe_task": "a description for the manifest",
     "app/hooks.py _encode_template": "a hook has no caller",
     "calls/options.py check_task_defaults": "validation only",

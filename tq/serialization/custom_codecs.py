@@ -11,9 +11,9 @@ from typing import Any, Final, NoReturn, Protocol
 from tq.errors import InvalidRequest
 from tq.serialization.codecs import BYTES, JSON, Codec, JsonCodec
 from tq.serialization.coercion import encode_coercing, has_user_class
-from tq.serialization.model_defaults import iter_models
-from tq.serialization.set_order import SetOrder, ordering_sets
 from tq.util.running_task import CURRENT_CONTEXT
+lazy from tq.serialization.model_defaults import iter_models
+lazy from tq.serialization.set_order import SetOrder, ordering_sets
 
 TRIES_MAX: Final = 3
 _REDACTED_REASON: Final = "the value does not fit its declared type (details are omitted because the codec encrypts)"

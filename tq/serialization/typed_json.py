@@ -61,7 +61,6 @@ from tq.serialization.error_text import class_name, type_name
 from tq.serialization.json_options import FORCED_OPTIONS, KEY_FORM, JsonOptions
 from tq.serialization.json_values import DEPTH_MAX, ConversionError, call_converter, find_problem
 from tq.serialization.library_advice import library_advice
-from tq.serialization.model_converter import PydanticConverter
 from tq.serialization.pydantic_models import is_model
 from tq.serialization.resolve_field_types import (
     Namespace,
@@ -85,6 +84,7 @@ from tq.serialization.unions import (
     union_members,
 )
 from tq.util.lazy_attrs import lazy_frozen
+lazy from tq.serialization.model_converter import PydanticConverter
 
 WRAPPERS_MAX: Final = 100
 
