@@ -39,8 +39,8 @@ class Attempt:
             started_at=None if earlier_attempts else now,
             finished_at=None,
             last_attempted_at=now,
-            args=list(args),
-            kwargs=dict(kwargs),
+            args=args,
+            kwargs=kwargs,
             backend=alias,
             errors=[],
             # Django counts attempts by the length of this list.
