@@ -50,7 +50,10 @@ class FakeCore:
     connections: int = 0
     changed: trio.Event = attrs.field(factory=trio.Event)
 
-    def step(self) -> list[m.Message]:
+    def run_timers(self) -> int:
+        return 0
+
+    def take_messages(self, now_ms: int) -> list[m.Message]:
         self.steps += 1
         out, self.out = self.out, []
         return out

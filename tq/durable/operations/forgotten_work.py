@@ -19,7 +19,6 @@ import sys
 import weakref
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, wraps
 from inspect import CO_COROUTINE, CORO_CREATED, getcoroutinestate, iscoroutinefunction, markcoroutinefunction
@@ -124,8 +123,10 @@ class Ledger:
     def __exit__(self, *_exception: object) -> None:
         self.is_open = False
         self.unused.clear()
-        with suppress(ValueError):  # The garbage collector closes an abandoned coroutine in another context.
+        try:
             _LEDGER.reset(self._token)
+        except ValueError:  # The garbage collector closes an abandoned coroutine in another context.
+            pass
         del self._token
 
     def is_own(self, code: CodeType) -> bool:
