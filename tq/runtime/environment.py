@@ -1,7 +1,17 @@
-"""Reads the environment that a new program inherits."""
+"""Reads the environment and the signal handlers without the conversions of their public interfaces."""
 
 import os
 import sys
+from collections.abc import Callable
+from typing import Final
+
+get_raw_signal_handler: Final[Callable[[int], object]] = sys.modules["_signal"].getsignal
+"""``signal.getsignal`` without the conversion to an enum, which costs far more than the lookup."""
+
+
+def get_raw_environ() -> object:
+    """Return the dictionary behind ``os.environ``, or None if that has been replaced. It is fast to compare."""
+    return getattr(os.environ, "_data", None)
 
 
 def read_inherited_environment() -> dict[str, str]:

@@ -19,6 +19,7 @@ import decimal
 import gc
 import locale
 import logging
+import operator
 import os
 import resource
 import signal
@@ -28,12 +29,14 @@ import tempfile
 import threading
 import warnings
 from collections.abc import Callable
+from copy import copy
 from functools import partial
 from typing import Any, Final
 
 from tq import portability
 from tq.attempt import forks
 from tq.attempt.logger import get_log
+from tq.runtime.environment import get_raw_environ, get_raw_signal_handler
 from tq.worker.process_state.environment import describe_green_patches
 
 FD_MAX: Final = 4_096
@@ -131,8 +134,8 @@ class ChildProcessState(ProcessState):
         self._warning_filters = list(warnings.filters)
         self._path = list(sys.path)
         self._signals = {number: signal.getsignal(number) for number in RESTORED_SIGNALS}
-        # The environment as bytes, which can be checked for changes three times as fast as strings.
-        self._raw_environ = dict(os.environb)
+        self._raw_handlers = list(map(get_raw_signal_handler, RESTORED_SIGNALS))
+        self._raw_environ = copy(get_raw_environ())
         self._streams = {name: getattr(sys, name) for name in STREAMS}
         # Duplicates of descriptors 0, 1 and 2, in case a task closes or redirects them.
         self._fd_backups = [_back_up_fd(number) for number in range(len(STREAMS))]
@@ -150,7 +153,9 @@ class ChildProcessState(ProcessState):
         for (get, set_), value in zip(SETTINGS, self._settings, strict=True):
             if get() != value:
                 set_(value)
-        if any(entry[0] == "error" and entry not in self._warning_filters for entry in warnings.filters):
+        if warnings.filters != self._warning_filters and any(
+            entry[0] == "error" and entry not in self._warning_filters for entry in warnings.filters
+        ):
             warnings.resetwarnings()
             warnings.filters[:] = self._warning_filters  # type: ignore[index]
         decimal.setcontext(self._decimal_context.copy())
@@ -159,8 +164,7 @@ class ChildProcessState(ProcessState):
         self._restore_streams()
 
     def _restore_environ(self) -> None:
-        raw, get = self._raw_environ, os.environb.get
-        if len(os.environb) == len(raw) and all(get(name) == value for name, value in raw.items()):
+        if self._raw_environ is not None and get_raw_environ() == self._raw_environ:
             return
         current = dict(os.environ)
         for name in current.keys() - self.environ.keys():
@@ -174,6 +178,8 @@ class ChildProcessState(ProcessState):
         signal.alarm(0)  # A pending alarm would interrupt the next task.
         for timer in self._unused_timers:
             signal.setitimer(timer, 0)
+        if all(map(operator.is_, map(get_raw_signal_handler, RESTORED_SIGNALS), self._raw_handlers, strict=True)):
+            return
         for number, handler in self._signals.items():
             # None stands for a handler that was not installed from Python, which Python cannot put back.
             if handler is not None and signal.getsignal(number) is not handler:
@@ -304,7 +310,7 @@ class SavedLimits:
             lowered.append("recursion")
         for name, kind in RLIMITS.items():
             soft, hard = resource.getrlimit(kind)
-            if _is_less(soft, self._soft_limits[name]):
+            if soft != self._soft_limits[name] and _is_less(soft, self._soft_limits[name]):
                 # A process cannot raise its hard limit again, so the soft limit can be restored only up to that value.
                 if _is_less(hard, self._soft_limits[name]):
                     self.is_unrestorable = True
