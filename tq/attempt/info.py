@@ -1,7 +1,5 @@
 """The public part of an attempt's state."""
 
-import uuid
-
 from tq.util.interrupt_safe import Event
 from tq.util.units import Seconds, as_seconds
 
@@ -46,7 +44,8 @@ class AttemptInfo:
     @property
     def id(self) -> str:
         """The task's ID, as a UUID string. It is the same in every attempt."""
-        return str(uuid.UUID(bytes=self.id_bytes))  # type: ignore[attr-defined]  # The attribute is internal.
+        digits = self.id_bytes.hex()  # type: ignore[attr-defined]  # The attribute is internal.
+        return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
     def wait_cancelled(self, timeout: Seconds) -> bool:
         """Block the calling thread until ``cancelled`` is set or the timeout elapses.

@@ -6,7 +6,6 @@ the problem. That failure is permanent if a retry would produce the same value.
 """
 
 import math
-import traceback
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Final, NamedTuple
@@ -19,6 +18,7 @@ from tq.errors import NOT_AGAIN, PayloadTooLarge, TqError
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, SNOOZE, WAIT
 from tq.model.named_limits import uses_to_wire
 from tq.model.reports import FATAL_REASON, NO_RETRY_REASON_CHARS_MAX, FailureFacts, LimitedBody
+from tq.observability.tracebacks import format_exception
 from tq.protocol import outcomes
 from tq.protocol.outcomes import (
     CONTENT_TYPE_RULE,
@@ -327,7 +327,7 @@ def error_message(error: object) -> str:
 def format_traceback(error: BaseException) -> str:
     """Format an exception's traceback without tq's leading frames, or return a placeholder if that fails."""
     try:
-        lines = traceback.format_exception(type(error), error, _skip_internal_frames(error.__traceback__))
+        lines = format_exception(error, _skip_internal_frames(error.__traceback__))
         return "".join(map(mask_headers, lines))
     except Stopped:
         # The worker raises ``Stopped`` to interrupt the handler's thread, so it must propagate.

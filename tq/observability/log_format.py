@@ -9,12 +9,12 @@ import logging
 import math
 import re
 import sys
-import traceback
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 lazy import structlog  # tq-client does not install it.
 
+from tq.observability.tracebacks import format_exception
 from tq.util.shell_quote import COLOUR, escape_controls
 
 Values = dict[str, Any]
@@ -29,6 +29,8 @@ DEPTH_MAX: Final = 50
 """In JSON, containers that are nested deeper than this are written as their ``repr``."""
 
 _LIKE_A_NEW_ENTRY: Final = re.compile(r"\n(?!    )(?=[^\w\n]*\d{4}-\d\d-\d\d)")
+_LEVEL_COLOURS: Final = (31, ("critical", "exception", "error")), (33, ("warn", "warning")), (32, ("info", "debug"))
+_NEEDS_QUOTES: Final = re.compile(r"""[ ="']""")
 _INDENTED: Final = "\n    "
 _STANDARD_FORMATTER: Final = logging.Formatter()
 
@@ -206,43 +208,41 @@ def _make_encodable(value: Any, parents: tuple[int, ...]) -> object:
 
 
 class TextRenderer:
-    """Renders a line for people to read."""
+    """Renders a line for people to read, in the layout of structlog's much slower ``ConsoleRenderer``."""
 
     def __init__(self, *, colours: bool) -> None:
+        def style(code: int) -> str:
+            return f"\x1b[{code}m" if colours else ""
 
-        self._console = structlog.dev.ConsoleRenderer(colors=colours)
+        reset, bright, dim, blue, magenta, cyan = map(style, (0, 1, 2, 34, 35, 36))
+        logger = f"[{reset}{bright}{blue}{{}}{reset}]{reset}"
+        self._level_styles = {level: style(code) + bright for code, levels in _LEVEL_COLOURS for level in levels}
+        # The first argument of each template is the value, and the second is the style of a level.
+        self._columns = {
+            "timestamp": f"{dim}{{}}{reset}",
+            "level": f"[{{1}}{{0:9}}{reset}]",
+            "event": f"{bright}{{:30}}{reset}",
+            "logger": logger,
+            "logger_name": logger,
+        }
+        self._field = f"{cyan}{{}}{reset}={magenta}{{}}{reset}"
 
     def __call__(self, values: Mapping[str, Any]) -> str:
         """Render the values as one line, with any stack or traceback indented below it. Controls are escaped."""
-        error = error_of(values)
-        rest = {name: value for name, value in values.items() if name != "exc_info"}
-        # The console renderer never gets an exception: with rich installed, it would print each frame's variables.
+        rest = dict(values)
         below = [rest.pop(name) for name in ("stack_info", "stack", "exception") if isinstance(rest.get(name), str)]
-        if error is not None:
-            below.append("".join(traceback.format_exception(error)).rstrip("\n"))
-        line: Values = {}
-        # The console renderer treats these two names specially, so any remaining values under them are renamed.
-        for name, value in rename_clashing_keys(rest, ("stack", "exception")).items():
-            if name in ("event", "level", "logger", "logger_name", "timestamp"):
-                line[name] = indent(value if isinstance(value, str) else safe_str(value))
-            else:
-                # Other values are rendered and escaped here. `_Verbatim` keeps the console renderer from quoting them
-                # again.
-                is_plain = isinstance(value, str) and value.isprintable()
-                line[indent(name)] = value if is_plain else _Verbatim(indent(safe_repr(value)))
-        # structlog's renderer needs no logger or method name.
-        head = self._console(None, "", line)
+        if rest.pop("exc_info", None) is not None and (error := error_of(values)) is not None:
+            below.append("".join(format_exception(error, error.__traceback__)).rstrip("\n"))
+        parts = []
+        for name, template in self._columns.items():
+            if name in rest:
+                text = indent(safe_str(rest.pop(name)))
+                parts.append(template.format(text, self._level_styles.get(text, "")))
+        for name, value in sorted(rename_clashing_keys(rest, ("stack", "exception")).items()):
+            is_word = isinstance(value, str) and value.isprintable() and not _NEEDS_QUOTES.search(value)
+            parts.append(self._field.format(indent(name), str.__str__(value) if is_word else indent(safe_repr(value))))
+        head = " ".join(parts).rstrip(" ")
         return head + indent("\n" + "\n".join(below)) if below else head
-
-
-class _Verbatim:
-    """A value that was already rendered."""
-
-    def __init__(self, text: str) -> None:
-        self._text = text
-
-    def __repr__(self) -> str:
-        return self._text
 
 
 def indent(text: str) -> str:
