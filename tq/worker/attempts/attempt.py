@@ -201,23 +201,26 @@ class CompletionQueue:
     """A queue of finished attempts. Call ``put`` on any thread, and ``done`` is called on the loop's thread."""
 
     def __init__(self, done: FinishCallback, wake: Wake) -> None:
+        self.will_be_collected: Callable[[], bool] = lambda: False  # Whether the loop will soon call `deliver`.
         self._done = done
         self._wake = wake
         self._pending: deque[tuple[RunningAttempt, AttemptOutcome]] = deque()
         self._is_woken = False
 
     def put(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
-        """Queue a finished attempt, and wake the event loop unless a wakeup is already pending."""
+        """Queue a finished attempt, and wake the event loop unless it will come and the slot is in use again."""
         self._pending.append((attempt, outcome))
-        if not self._is_woken:
+        if self._is_woken:
+            return
+        if not (attempt.successor and attempt.successor.is_started_by_executor and self.will_be_collected()):
             self._is_woken = True
-            self._wake(self._deliver)
+            self._wake(self.deliver)
 
     def snapshot(self) -> list[tuple[RunningAttempt, AttemptOutcome]]:
         """Return the completions that have not been delivered yet. Safe to call from any thread."""
         return list(self._pending)
 
-    def _deliver(self) -> None:
+    def deliver(self) -> None:
         self._is_woken = False  # Clear first, so that a completion added during delivery wakes the loop again.
         pending = self._pending
         while pending:
