@@ -357,6 +357,7 @@ class JsonStream(io.TextIOBase, PrintBuffer):
     errors = "backslashreplace"
 
     def __init__(self, stream: Any, name: str) -> None:
+        PrintBuffer.is_in_use = True
         self._stream = stream
         self._name = name
         # Write to the unbuffered stream below `stream`, if it has one.

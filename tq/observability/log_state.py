@@ -15,6 +15,8 @@ _depth: Final = ContextVar("tq_log_depth", default=0)
 class PrintBuffer:
     """The base class of tq's replacements for standard output and error, which buffer unfinished lines."""
 
+    is_in_use = False  # Whether this process has created one.
+
 
 class _State:
     level_and_format: Sequence[str] = ()
@@ -31,7 +33,7 @@ def current_settings() -> Sequence[str]:
 
 def flush_printed() -> None:
     """Write this thread's unfinished printed lines to a JSON log."""
-    for stream in (sys.stdout, sys.stderr):
+    for stream in (sys.stdout, sys.stderr) if PrintBuffer.is_in_use else ():
         if issubclass(type(stream), PrintBuffer):
             stream.flush()
 

@@ -154,6 +154,8 @@ class Ledger:
             prepared.submit()
         elif self.unused:
             _leave_behind(result, coroutines=False)  # The serializer explains how to return it.
+        if not (self.unused or self.coroutines or self.suspects or self.drop):
+            return
         if self.drop is None and self.unused and not self.has_submitted and not any(self._list_branches().values()):
             self.drop = [*self.unused.values()][-1].describe()
         if self.drop is None and self.coroutines:
