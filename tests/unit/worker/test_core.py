@@ -7,7 +7,7 @@ import pytest
 from tests.unit.worker.rig import LEASE_MS, CoreRig, create_grant, create_handlers, only_message, task_id
 from tq import limits
 from tq.attempt.logger import FAILED_EVENT
-from tq.attempt.outcomes import STOPPED_OUTCOME, outcome_of_crash
+from tq.attempt.outcomes import STOPPED_OUTCOME, outcome_of_crash, outcome_of_result
 from tq.errors import (
     Backpressure,
     BrokerUnavailable,
@@ -925,3 +925,16 @@ def test_failed_attempt_is_reported_and_logged() -> None:
     ((event, values),) = [note for note in rig.log_events if "attempt" in note[0]]
     assert (event, values["type"], values["error"]) == ("attempt failed", "t", "ValueError: no")
     assert values["exception"] == "trace"
+
+
+@pytest.mark.parametrize("situation", ["idle", "draining", "stale"])
+def test_acknowledged_outcome_needs_a_step_only_if_something_depends_on_it(situation: str) -> None:
+    rig = CoreRig()
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(attempt, outcome_of_result("", None))
+    report = only_message(rig.step(), m.TaskResult)
+    if situation == "draining":
+        rig.core.drain()
+        rig.step()
+    reply = m.ResultReply(report.rid, 9, [[1, None] if situation == "stale" else 0])
+    assert rig.core.on_message(reply) == (situation != "idle")

@@ -12,14 +12,16 @@ import trio.testing
 from tests.unit.client.fake_broker import CLOSE, FakeBroker
 from tests.unit.worker.jobs import OutcomeRecorder, create_attempt
 from tests.unit.worker.rig import create_handlers
+from tq.attempt.outcomes import STOPPED_OUTCOME
 from tq.errors import TqError, Unauthenticated
 from tq.net.options import ConnectionOptions
 from tq.protocol import messages as m
 from tq.sim.random import SeededRandom
 from tq.system import RealClock
+from tq.worker.attempts.attempt import CompletionQueue
 from tq.worker.attempts.routes import STEP_BATCH_TASKS
 from tq.worker.core import WorkerState
-from tq.worker.driver import DEBUG_EVENTS, WARNING_EVENTS, WorkerDriver
+from tq.worker.driver import BACKLOG_TASKS_MIN, DEBUG_EVENTS, WARNING_EVENTS, WorkerDriver
 
 
 @attrs.define
@@ -42,6 +44,7 @@ class FakeCore:
     wakes: int | None = None
     out: list[m.Message] = attrs.field(factory=list)
     attempts: Orders = attrs.field(factory=Orders)
+    prefetch: list[Any] = attrs.field(factory=list)
     log_events: list[Any] = attrs.field(factory=list)
     ended: list[Any] = attrs.field(factory=list)
     received: list[m.Message] = attrs.field(factory=list)
@@ -138,6 +141,31 @@ async def test_burst_of_completions_causes_one_tick(nursery: trio.Nursery) -> No
     await trio.testing.wait_all_tasks_blocked()
     assert len(core.ended) == 50
     assert core.steps == before + 1
+
+
+@pytest.mark.parametrize(
+    ("prefetched", "is_slot_refilled", "wakeups"),
+    [(BACKLOG_TASKS_MIN, True, 0), (BACKLOG_TASKS_MIN - 1, True, 1), (BACKLOG_TASKS_MIN, False, 1)],
+)
+async def test_completions_in_a_backlog_wait_for_a_shared_tick(
+    nursery: trio.Nursery, mock_clock: trio.testing.MockClock, prefetched: int, is_slot_refilled: bool, wakeups: int
+) -> None:
+    core, woken = FakeCore(prefetch=[None] * BACKLOG_TASKS_MIN), list[Any]()
+    driver = a_shell(core)
+    queue = CompletionQueue(driver.on_finished, woken.append)
+    driver.completion_queues, queue.will_be_collected = [queue], driver.will_collect
+    nursery.start_soon(driver.run)
+    await trio.testing.wait_all_tasks_blocked()
+    first, second, third = (create_attempt(create_handlers(), "t", number=number) for number in (1, 2, 3))
+    first.successor, second.successor, third.is_started_by_executor = second, third, is_slot_refilled
+    driver.on_finished(first, STOPPED_OUTCOME)
+    del core.prefetch[prefetched:]
+    queue.put(second, STOPPED_OUTCOME)
+    await trio.testing.wait_all_tasks_blocked()
+    assert (core.steps, len(woken)) == (1, wakeups)
+    mock_clock.jump(1)
+    await trio.testing.wait_all_tasks_blocked()
+    assert [attempt for attempt, _outcome in core.ended] == [first, second]
 
 
 async def test_driver_ticks_at_the_cores_wake_time(nursery: trio.Nursery) -> None:

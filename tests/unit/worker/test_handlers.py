@@ -211,3 +211,12 @@ def test_local_file_does_not_shadow_a_needed_package(tmp_path: Path) -> None:
     (tmp_path / "anyio.py").write_text("RULES = {}\n")
     program = "from tq.worker.handlers import load; load('mine'); import anyio.to_thread"
     subprocess.run([sys.executable, "-P", "-c", program], cwd=tmp_path, check=True, timeout=60)
+
+
+def test_bytecode_cache_is_not_taken_for_a_shadowing_module(tmp_path: Path) -> None:
+    (tmp_path / "mine.py").write_text(TABLE.format(name="HANDLERS"))
+    for directory in (tmp_path, tmp_path / "libraries"):
+        (directory / "__pycache__").mkdir(parents=True)
+    program = "import sys; from tq.worker.handlers import load; sys.path.append('libraries'); load('mine')"
+    command = [sys.executable, "-P", "-c", f"{program}; assert 'anyio' not in sys.modules"]
+    subprocess.run(command, cwd=tmp_path, check=True, timeout=60)
