@@ -1,6 +1,7 @@
 """The driver's ticks and connections, with a fake core and a fake broker."""
 
 from itertools import pairwise
+from types import SimpleNamespace
 from typing import Any
 
 import attrs
@@ -21,7 +22,7 @@ from tq.system import RealClock
 from tq.worker.attempts.attempt import CompletionQueue
 from tq.worker.attempts.routes import STEP_BATCH_TASKS
 from tq.worker.core import WorkerState
-from tq.worker.driver import BACKLOG_TASKS_MIN, DEBUG_EVENTS, WARNING_EVENTS, WorkerDriver
+from tq.worker.driver import DEBUG_EVENTS, WARNING_EVENTS, WorkerDriver
 
 
 @attrs.define
@@ -44,7 +45,7 @@ class FakeCore:
     wakes: int | None = None
     out: list[m.Message] = attrs.field(factory=list)
     attempts: Orders = attrs.field(factory=Orders)
-    prefetch: list[Any] = attrs.field(factory=list)
+    claimer: Any = None
     log_events: list[Any] = attrs.field(factory=list)
     ended: list[Any] = attrs.field(factory=list)
     received: list[m.Message] = attrs.field(factory=list)
@@ -144,13 +145,12 @@ async def test_burst_of_completions_causes_one_tick(nursery: trio.Nursery) -> No
 
 
 @pytest.mark.parametrize(
-    ("prefetched", "is_slot_refilled", "wakeups"),
-    [(BACKLOG_TASKS_MIN, True, 0), (BACKLOG_TASKS_MIN - 1, True, 1), (BACKLOG_TASKS_MIN, False, 1)],
+    ("has_surplus", "is_slot_refilled", "wakeups"), [(True, True, 0), (False, True, 1), (True, False, 1)]
 )
 async def test_completions_in_a_backlog_wait_for_a_shared_tick(
-    nursery: trio.Nursery, mock_clock: trio.testing.MockClock, prefetched: int, is_slot_refilled: bool, wakeups: int
+    nursery: trio.Nursery, mock_clock: trio.testing.MockClock, has_surplus: bool, is_slot_refilled: bool, wakeups: int
 ) -> None:
-    core, woken = FakeCore(prefetch=[None] * BACKLOG_TASKS_MIN), list[Any]()
+    core, woken = FakeCore(claimer=SimpleNamespace(has_surplus=lambda: True)), list[Any]()
     driver = a_shell(core)
     queue = CompletionQueue(driver.on_finished, woken.append)
     driver.completion_queues, queue.will_be_collected = [queue], driver.will_collect
@@ -159,7 +159,7 @@ async def test_completions_in_a_backlog_wait_for_a_shared_tick(
     first, second, third = (create_attempt(create_handlers(), "t", number=number) for number in (1, 2, 3))
     first.successor, second.successor, third.is_started_by_executor = second, third, is_slot_refilled
     driver.on_finished(first, STOPPED_OUTCOME)
-    del core.prefetch[prefetched:]
+    core.claimer.has_surplus = lambda: has_surplus
     queue.put(second, STOPPED_OUTCOME)
     await trio.testing.wait_all_tasks_blocked()
     assert (core.steps, len(woken)) == (1, wakeups)
