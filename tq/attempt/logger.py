@@ -30,13 +30,14 @@ def get_log() -> Any:
 
     Inside a ``pinned_logger`` block, this is a saved logger that the application's logging configuration cannot change.
     """
-    return structlog.get_logger(LOGGER_NAME) if _State.log is None else _State.log
+    return _get_structlog_logger() if _State.log is None else _State.log
 
 
 @contextmanager
-def pinned_logger(log: Any) -> Iterator[None]:
-    """Make ``log`` the worker's logger, however the app configures structlog."""
-    previous, _State.log = _State.log, log
+def pinned_logger(log: Any = None) -> Iterator[None]:
+    """Pin the worker's logger to ``log`` or to the current structlog configuration, which the app may then change."""
+    # A structlog logger normally reads the configuration lazily. ``bind`` returns one with the current configuration.
+    previous, _State.log = _State.log, _get_structlog_logger().bind() if log is None else log
     try:
         yield
     finally:
@@ -76,6 +77,11 @@ def summarizing_retries(covers: Callable[[str, str], bool]) -> Iterator[None]:
 def _is_summarized(event: str, fields: Mapping[str, Any]) -> bool:
     is_retried = event == FAILED_EVENT and fields.get("state") != "dead"
     return is_retried and any(covers(fields["id"], fields["error"].partition(":")[0]) for covers in _summaries.copy())
+
+
+def _get_structlog_logger() -> Any:
+
+    return structlog.get_logger(LOGGER_NAME)
 
 
 def warn(context: AttemptInfo, event: str, **fields: object) -> None:

@@ -8,9 +8,6 @@ printed text is converted to log lines too.
 
 A process keeps running when its log cannot be written, for example because the reader has exited or the disk is full.
 Lost lines are counted, and the count is the next line that is written.
-
-Importing structlog takes a tenth of a worker's startup time. A worker therefore logs through ``DirectLogger``, and
-structlog is configured only when something else imports it.
 """
 
 import contextvars
@@ -23,12 +20,11 @@ import threading
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from datetime import UTC, datetime
-from functools import cache, partialmethod
+from functools import partialmethod
 from types import TracebackType
 from typing import Any, Final, Protocol
 
-lazy import structlog
+import structlog
 
 from tq import portability
 from tq.errors import ConfigError
@@ -45,13 +41,11 @@ from tq.observability.log_format import (
     with_fields,
 )
 from tq.observability.log_state import PrintBuffer, Rendering, current_settings, is_nested_too_deeply, record_settings
-from tq.runtime.import_hook import when_imported
 from tq.util.interrupt_safe import new_lock, release_if_owned
 from tq.util.redact import mask_secrets
 from tq.util.shell_quote import COLOUR, escape_json_controls
 
 LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
-_METHOD_LEVELS: Final = {"warn": "warning", "exception": "error"}
 FORMATS: Final = ("text", "json")
 TRACE: Final = "Traceback (most recent call last)"
 PRINTED_CHARS_MAX: Final = 65_536  # A longer printed line is split.
@@ -59,7 +53,8 @@ PRINTED_CHARS_MAX: Final = 65_536  # A longer printed line is split.
 LineFilter = Callable[[Mapping[str, Any]], bool]
 """Called with the values of a line that is about to be written. Returning False drops the line."""
 
-_get_json_renderer: Final = cache(JsonRenderer)
+_TIME_STAMPER: Final = structlog.processors.TimeStamper(fmt="iso", utc=True)
+_JSON_RENDERER: Final = JsonRenderer()
 
 
 def configure(
@@ -88,10 +83,14 @@ def configure(
             raise ConfigError(f'log {name} = "{value}": must be one of {", ".join(choices)}')
     record_settings(level, format_)
     _Settings.fields, _Settings.line_filter, _Settings.print_filter = fields, line_filter, print_filter
-    _Settings.render = _get_json_renderer() if format_ == "json" else TextRenderer(colours=has_colours())
+    _Settings.render = _JSON_RENDERER if format_ == "json" else TextRenderer(colours=has_colours())
     writer = _Settings.lines = LineWriter(raw or _raw_stderr(), format_)
-    _Settings.level = LEVELS[level]
-    when_imported("structlog", _configure_structlog)
+    structlog.configure(
+        processors=[structlog.contextvars.merge_contextvars, _add_level_and_time, _render],  # type: ignore[list-item]
+        wrapper_class=structlog.make_filtering_bound_logger(LEVELS[level]),
+        logger_factory=lambda *_names: _Logger(writer),
+        cache_logger_on_first_use=True,
+    )
     # Send `logging` records that have no handler, and Python's warnings, to the same log.
     logging.lastResort = logging.StreamHandler(writer)
     logging.lastResort.setFormatter(_Formatter())
@@ -107,25 +106,7 @@ class _Settings:
     line_filter: LineFilter | None = None
     print_filter: LineFilter | None = None
     lines: LineWriter | None = None
-    level = logging.INFO
-    render: Callable[[Mapping[str, Any]], str]
-    read_context: Callable[[], Values] | None = None  # Returns structlog's context variables, once it is configured.
-
-
-def _configure_structlog() -> None:
-    library = sys.modules["structlog"]  # The lazy import may be the one that is in progress.
-    library.configure(
-        processors=[library.contextvars.merge_contextvars, _add_level_and_time, _render],
-        wrapper_class=library.make_filtering_bound_logger(_Settings.level),
-        logger_factory=lambda *_names: _Logger(),
-        cache_logger_on_first_use=True,
-    )
-    _Settings.read_context = library.contextvars.get_contextvars
-
-
-def has_structlog() -> bool:
-    """Return whether structlog has been imported and configured."""
-    return _Settings.read_context is not None
+    render: Callable[[Mapping[str, Any]], str] = _JSON_RENDERER
 
 
 def has_colours() -> bool:
@@ -143,22 +124,23 @@ def render_line(values: Mapping[str, Any]) -> Line:
     The context variables, a timestamp and the process's own fields are added. The result is a string that also carries
     the original ``values``.
     """
-    context = (_Settings.read_context or dict)()
-    context = context and rename_clashing_keys(context, ("event", "level", "timestamp"))
+    context = rename_clashing_keys(structlog.contextvars.get_contextvars(), ("event", "level", "timestamp"))
     line = _with_timestamp({**context, **values})
     return Line.of(_Settings.render(with_fields(line, _Settings.fields())), dict(values))
 
 
-def _with_timestamp(values: Values) -> Values:
-    values["timestamp"] = datetime.now(UTC).isoformat().replace("+00:00", "Z")
-    return values
+def _with_timestamp(values: Values) -> Mapping[str, Any]:
+    """Add the current time to a line's values. structlog's processor needs no logger or method name for that."""
+    return _TIME_STAMPER(None, "", values)
 
 
-def _add_level_and_time(_logger: Any, method: str, values: Values) -> Values:
+def _add_level_and_time(logger: Any, method: str, values: Values) -> Any:
     """Add the level and the timestamp to a structlog event. An application's values with those names are renamed."""
-    values = rename_clashing_keys(values, ("level", "timestamp"))
-    values["level"] = _METHOD_LEVELS.get(method, method)
-    return _with_timestamp(values)
+    return _TIME_STAMPER(
+        logger,
+        method,
+        structlog.processors.add_log_level(logger, method, rename_clashing_keys(values, ("level", "timestamp"))),
+    )
 
 
 def _render(_logger: Any, _method: str, values: Values) -> Line:
@@ -210,9 +192,8 @@ class _Logger:
     It replaces structlog's ``WriteLogger``, whose lock a forked child process can inherit in the locked state.
     """
 
-    def __init__(self) -> None:
-        assert _Settings.lines is not None
-        self._lines = _Settings.lines
+    def __init__(self, lines: LineWriter) -> None:
+        self._lines = lines
 
     def _write(self, level: str, line: str | bytes) -> None:
         text = line.decode(errors="replace") if isinstance(line, bytes) else line
@@ -228,24 +209,6 @@ class _Logger:
     warn = warning = partialmethod(_write, "warning")
     failure = err = error = exception = partialmethod(_write, "error")
     fatal = critical = partialmethod(_write, "critical")
-
-
-class DirectLogger:
-    """Writes the same lines as a structlog logger with tq's configuration, which the application cannot change."""
-
-    def __init__(self) -> None:
-        self._output = _Logger()
-
-    def _write(self, level: str, event: str, /, **fields: Any) -> None:
-        if LEVELS[level] >= _Settings.level and not is_nested_too_deeply():
-            values = _add_level_and_time(None, level, {**(_Settings.read_context or dict)(), **fields, "event": event})
-            getattr(self._output, level)(_render(None, level, values))
-
-    debug = partialmethod(_write, "debug")
-    info = partialmethod(_write, "info")
-    warning = partialmethod(_write, "warning")
-    error = partialmethod(_write, "error")
-    exception = partialmethod(_write, "error", exc_info=True)
 
 
 def _adapt_to_log(level: str, text: str) -> str:
@@ -338,7 +301,7 @@ def forward_child_line(process: str, line: str) -> None:
     if values is None:
         structlog.get_logger().info(line, process=process)
     else:
-        sys.stderr.write(_get_json_renderer()(with_fields(values, {"process": process})) + "\n")
+        sys.stderr.write(_JSON_RENDERER(with_fields(values, {"process": process})) + "\n")
 
 
 # ---- Warnings, printed text and uncaught exceptions -------------------------------------------------
@@ -451,7 +414,7 @@ class JsonStream(io.TextIOBase, PrintBuffer):
             values = {"level": "info", "logger": self._name, "event": text}
             if _Settings.print_filter is None or _Settings.print_filter(values):
                 entry = with_fields(_with_timestamp(values), _Settings.fields())
-                self._lines.write(f"{_get_json_renderer()(entry)}\n")
+                self._lines.write(f"{_JSON_RENDERER(entry)}\n")
 
 
 def _is_inside_traceback(text: str) -> bool:

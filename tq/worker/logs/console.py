@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-lazy import structlog
+import structlog
 
 from tq.observability import log_setup, log_state
 from tq.observability.log_format import FORMATTED, Line, Values, values_of
@@ -21,6 +21,7 @@ from tq.worker.logs.lines import admit_and_capture, admit_line, capture_line, cu
 from tq.worker.logs.redaction import LogCall, WorkerFormatter, is_console
 
 _BASIC_FORMATTER: Final = logging.Formatter(logging.BASIC_FORMAT)
+_PRINTING_FACTORIES: Final = (structlog.PrintLoggerFactory, structlog.WriteLoggerFactory, structlog.BytesLoggerFactory)
 
 
 def configure_logging(level: str, format_: str, raw: log_setup.RawStream | None = None) -> None:
@@ -59,10 +60,7 @@ class _Console(capture.Output):
             for name, logger in logging.root.manager.loggerDict.copy().items():
                 if name.partition(".")[0] in ("tq", "warnings") and isinstance(logger, logging.Logger):
                     logger.disabled = False
-        if not log_setup.has_structlog():
-            return
-        printers = (structlog.PrintLoggerFactory, structlog.WriteLoggerFactory, structlog.BytesLoggerFactory)
-        if isinstance(factory := structlog.get_config()["logger_factory"], printers):
+        if isinstance(factory := structlog.get_config()["logger_factory"], _PRINTING_FACTORIES):
             structlog.configure(logger_factory=lambda *args: _CapturedLogger(factory(*args)))
 
     def prepare(self, handler: logging.Handler) -> None:

@@ -21,7 +21,6 @@ import structlog
 from tests.unit.worker.jobs import create_context
 from tq.attempt.outcomes import STOPPED_OUTCOME
 from tq.attempt.logger import pinned_logger
-from tq.observability.log_setup import DirectLogger
 from tq.worker.logs import capture, lines
 from tq.worker.logs.console import configure_logging
 from tq.attempt import log_capture
@@ -101,7 +100,7 @@ for request in iter(sys.stdin.readline, ""):
     try:
         configure_logging("info", format_)
         log, slog, context = logging.getLogger("shop"), structlog.get_logger(), create_context()
-        with pinned_logger(DirectLogger()):
+        with pinned_logger():
             exec(setup)
             capture.refresh()
             CURRENT.set(context)
