@@ -272,7 +272,10 @@ MUTANTS = (
         "a leader is ready before its first entry commits",
         ("node.py", "is_ready = journal.term_at(self.commit_queue.commit_index) == term", "is_ready = True"),
     ),
-    mutant("queued proposals survive the loss of leadership", ("node.py", "            self._proposals.clear()\n", "")),
+    mutant(
+        "queued proposals survive the loss of leadership",
+        ("node.py", "            self._proposals.queued.clear()\n", ""),
+    ),
     mutant(
         "in-flight entries are resent after each reply",
         (
@@ -428,8 +431,8 @@ MUTANTS = (
         ),
         (
             "node.py",
-            "        self._proposals.on_committed(commit_index)\n",
-            "        self._proposals.on_committed(commit_index)\n        self._apply_membership()\n",
+            "        self.commit_queue.commit_index = commit_index\n",
+            "        self.commit_queue.commit_index = commit_index\n        self._apply_membership()\n",
         ),
     ),
     mutant(

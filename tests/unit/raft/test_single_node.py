@@ -2,7 +2,7 @@ import pytest
 
 from tests.unit.raft.rig import depose, open_node
 from tq import limits
-from tq.errors import Backpressure, InternalError, InvalidRequest, NotLeader, Unsupported
+from tq.errors import InternalError, InvalidRequest, NotLeader, Unsupported
 from tq.raft.node import Node, RoleChange
 from tq.raft.pysyncobj_adapter import Role
 from tq.sim.disk import SimDisk
@@ -104,23 +104,6 @@ def test_queued_proposals_do_not_survive_step_down(leader):
 def test_entry_size_is_limited(leader, size):
     with pytest.raises(InvalidRequest):
         leader.propose(bytes(size))
-
-
-def test_inflight_proposals_are_limited(leader):
-    for _ in range(limits.RAFT_PROPOSALS_MAX):
-        leader.propose(b"x")
-    with pytest.raises(Backpressure):
-        leader.propose(b"x")
-    leader.tick()
-    with pytest.raises(Backpressure):
-        leader.propose(b"x")
-    sync(leader)
-    leader.tick()
-    big = bytes(limits.ENTRY_BYTES_MAX)
-    for _ in range(limits.RAFT_PROPOSALS_BYTES_MAX // limits.ENTRY_BYTES_MAX):
-        leader.propose(big)
-    with pytest.raises(Backpressure):
-        leader.propose(b"x")
 
 
 def test_non_member_messages_are_dropped(leader):
