@@ -45,7 +45,9 @@ def watch_requests() -> None:
 
 def delete_delivered(connection: Any, entries: list[OutboxEntry], seqs: list[int], created_ms: int) -> None:
     """Delete the rows ``seqs``, which belong to some of the entries, now or after the current request's response."""
-    if not all(map(_may_outlive_submission, entries)):
+    # A late deletion could make the client's next request fail on SQLite's lock, and needs autocommit.
+    can_wait = connection.vendor != "sqlite" and connection.settings_dict["AUTOCOMMIT"] and is_autocommit(connection)
+    if not (can_wait and all(map(_may_outlive_submission, entries))):
         outbox_table.change_rows(connection, _DELETE, seqs)
     elif (postponed := _REQUEST.postponed) is not None and len(postponed) < POSTPONED_MAX:
         postponed.append((connection, seqs, created_ms))

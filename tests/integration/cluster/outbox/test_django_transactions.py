@@ -401,6 +401,34 @@ def serving_request(*, is_finished=True):
         request_finished.send(None)
 
 
+@pytest.fixture
+def database_server(databases):
+    if connection.vendor == "sqlite":
+        pytest.skip("SQLite's rows are deleted immediately")
+
+
+def test_end_of_a_request_does_not_make_the_next_one_fail(site):
+    """SQLite rejects a transaction's first write if another connection has written since its first read."""
+    if connection.vendor != "sqlite":
+        pytest.skip("only SQLite has one lock for all writers")
+    connection.cursor().execute("PRAGMA journal_mode = WAL")
+    with closing(sqlite3.connect(connection.settings_dict["NAME"], autocommit=True)) as next_request:
+        with serving_request():
+            transaction.atomic()(mail.enqueue)(1)
+            next_request.executescript("BEGIN; SELECT * FROM django_migrations")
+        next_request.executescript("DELETE FROM django_migrations; COMMIT")
+
+
+def test_request_deletes_its_rows_if_the_settings_turn_autocommit_off(site, monkeypatch):
+    monkeypatch.setitem(connection.settings_dict, "AUTOCOMMIT", False)
+    connection.close()
+    with serving_request():
+        transaction.atomic()(mail.enqueue)(1)
+        transaction.commit()
+    assert (site.take(), OutboxRow.objects.count()) == ([1], 0)
+
+
+@pytest.mark.usefixtures("database_server")
 def test_request_deletes_its_rows_after_the_response(site):
     with serving_request():
         transaction.atomic()(mail.enqueue)(1)
@@ -409,6 +437,7 @@ def test_request_deletes_its_rows_after_the_response(site):
     assert not OutboxRow.objects.exists()
 
 
+@pytest.mark.usefixtures("database_server")
 @pytest.mark.parametrize("fate", ["pending", "updated", "cancelled", "purged"])
 def test_row_that_outlives_its_request_is_only_a_duplicate(site, fate):
     with serving_request(is_finished=False):
@@ -441,6 +470,7 @@ def test_rows_that_await_deletion_do_not_block_a_task_with_a_key(site, monkeypat
         assert site.take() == [1, 2, 3]
 
 
+@pytest.mark.usefixtures("database_server")
 def test_late_deletion_spares_another_row_with_the_same_number(site):
     with serving_request():
         transaction.atomic()(note.submit)(1)
