@@ -186,11 +186,33 @@ def test_spec_from_a_template_can_be_evolved() -> None:
 
 
 def test_template_follows_headers_that_are_changed_in_place() -> None:
-    headers = {"trace": "1"}
-    template = SpecTemplate(TaskSpec("t", headers=headers))
-    for trace in "112":
-        headers["trace"] = trace
-        assert parse(encode(template.spec(b""), ID)).headers == (("trace", trace),)
+    template = SpecTemplate(TaskSpec("t", headers={}))
+    for added in ({}, {"trace": "1"}, {"trace": "1"}, {"trace": "2"}, {}):
+        spec: Any = template.spec(b"")
+        spec.headers.update(added)
+        assert dict(parse(encode(spec, ID)).headers) == added
+
+
+@pytest.mark.parametrize("view", [lambda ids: ids, dict.keys, dict.values], ids=["dict", "keys", "values"])
+def test_template_follows_any_collection_of_dependencies(view: Any) -> None:
+    ids: dict[bytes, bytes] = {}
+    template = SpecTemplate(TaskSpec("t", depends_on=view(ids)))
+    assert not parse(encode(template.spec(b""), ID)).depends_on
+    ids[ID] = ID
+    assert len(parse(encode(template.spec(b""), ID)).depends_on) == 1
+
+
+def test_template_follows_a_list_of_dependencies() -> None:
+    ids: list[bytes] = []
+    template = SpecTemplate(TaskSpec("t", depends_on=ids))
+    for count in range(3):
+        assert len(parse(encode(template.spec(b""), ID)).depends_on) == count
+        ids.append(bytes([count]) * 16)
+
+
+def test_template_gives_every_task_the_dependencies_of_an_iterator() -> None:
+    template = SpecTemplate(TaskSpec("t", depends_on=iter([ID])))
+    assert [len(parse(encode(template.spec(b""), ID)).depends_on) for _ in range(2)] == [1, 1]
 
 
 def test_unencodable_template_is_rejected() -> None:

@@ -11,6 +11,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 from django.tasks import TaskResultStatus, signals, task, task_backends
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
+from django.test import override_settings
 
 from tests.unit.contrib.django_site import TASKS
 from tq import App, InvalidRequest, Retry, group
@@ -119,6 +120,29 @@ def test_async_task_runs_and_returns_its_result(worker: MemoryBroker) -> None:
     result = async_to_sync(later.aenqueue)("now")
     assert ended(worker, result).return_value == {"word": "now"}
     assert async_to_sync(later.aget_result)(result.id) == result
+
+
+def test_calls_do_not_share_their_headers(broker: MemoryBroker) -> None:
+    """Client middleware may add a header, such as the tenant, in place."""
+    for django_task, args in ((add, [1]), (send_receipt, [1])):
+        first, second = (task_backends["default"].app.bind(django_task, args, {}).spec(*args) for _ in range(2))
+        first.headers["tenant"] = "ann"
+        assert "tenant" not in second.headers
+
+
+def test_times_of_the_repeated_hour_stay_distinct(broker: MemoryBroker) -> None:
+    with override_settings(USE_TZ=False, TIME_ZONE="Europe/Paris"):
+        tasks = [add.using(run_after=datetime(2090, 10, 29, 2, 30, fold=fold)) for fold in (0, 1)]
+        first, second = [broker.client.get(each.enqueue(1).id).due_at for each in tasks]
+    assert (first, second) == (3_812_920_200, 3_812_923_800)
+
+
+def test_each_call_reads_a_list_of_tags_again(broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> None:
+    tags = ["a"]
+    monkeypatch.setitem(charge.func.tq_options, "tags", tags)
+    charge.enqueue("visa")
+    tags.append("b")
+    assert broker.client.get(charge.enqueue("visa").id).tags == ("a", "b")
 
 
 def test_run_after_delays_the_task(worker: MemoryBroker) -> None:
