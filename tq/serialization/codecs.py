@@ -320,6 +320,9 @@ class ConverterCache:
         self._options = options
         self._entries: dict[Hashable, tuple[Any, Converter]] = {}  # Holding the hint keeps its key unique.
 
+    def __reduce__(self) -> Any:
+        return ConverterCache, (self._options,)  # Converters cannot be pickled, and the keys are addresses.
+
     def get(self, hint: Any) -> Converter:
         key = _cache_key(hint)
         cached = self._entries.get(key)

@@ -1,6 +1,7 @@
 """The wire format of a ``TaskSpec``, read back with the broker's parser."""
 
 import datetime
+import pickle
 from fractions import Fraction
 from numbers import Integral
 from typing import Any
@@ -213,6 +214,12 @@ def test_template_follows_a_list_of_dependencies() -> None:
 def test_template_gives_every_task_the_dependencies_of_an_iterator() -> None:
     template = SpecTemplate(TaskSpec("t", depends_on=iter([ID])))
     assert [len(parse(encode(template.spec(b""), ID)).depends_on) for _ in range(2)] == [1, 1]
+
+
+def test_pickle_without_a_newer_field_can_be_encoded() -> None:
+    old = TaskSpec("t", tags=["a"])
+    del vars(old)["owner"]
+    assert encode(pickle.loads(pickle.dumps(old)), ID) == encode(TaskSpec("t", tags=["a"]), ID)
 
 
 def test_unencodable_template_is_rejected() -> None:

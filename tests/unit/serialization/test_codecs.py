@@ -2,6 +2,7 @@
 
 import gc
 import json
+import pickle
 import weakref
 from dataclasses import make_dataclass
 from decimal import Decimal
@@ -132,6 +133,12 @@ def test_check_rejects_unserializable_types() -> None:
     CODEC.check(Order, "x")
     with pytest.raises(InvalidRequest, match="argument 'x': the type type cannot be serialized"):
         CODEC.check(type, "argument 'x'")
+
+
+def test_codec_can_be_pickled_after_it_has_checked_a_type() -> None:
+    codec = JsonCodec()
+    codec.check(Order, "the result")
+    pickle.loads(pickle.dumps(codec)).check(Order, "the result")
 
 
 def test_hint_that_is_built_for_each_call_is_not_retained() -> None:
