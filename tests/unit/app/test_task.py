@@ -282,3 +282,11 @@ def test_typed_arguments_and_results(app: App, worker: Worker) -> None:
     assert handle.result(0) == Item("b", Decimal(2))
     with pytest.raises(InvalidRequest, match=r"argument 'items'\[0\]\.price"):
         cheapest.submit([Item("a", 0.1)])
+
+
+def test_every_call_has_the_dependencies_of_a_generator() -> None:
+    @App().task
+    def merge(number: int) -> None: ...
+
+    bound = merge.options(depends_on=(bytes([number]) * 16 for number in range(2)))
+    assert [len(list(bound.spec(number).depends_on)) for number in range(3)] == [2, 2, 2]
