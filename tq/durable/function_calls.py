@@ -42,8 +42,6 @@ Function = Callable[[Any], Any]
 
 def call_function(context: DurableContext, function: Function, give_up_on: Any) -> Any:
     """Return the result of a ``def`` task's function. Raises ``Stopped`` if the task is paused or has unwound."""
-    if _begin_history(context, log := context.ensure_step_log()):
-        log.writer.flush()
     run = _Run(context, function, give_up_on)
     while True:
         log = context.ensure_step_log()
@@ -64,8 +62,6 @@ def call_function(context: DurableContext, function: Function, give_up_on: Any) 
 
 async def acall_function(context: DurableContext, function: Function, give_up_on: Any) -> Any:
     """Like ``call_function``, for an ``async def`` function."""
-    if _begin_history(context, log := context.ensure_step_log()):
-        await log.writer.aflush()
     run = _Run(context, function, give_up_on)
     run.findings.rehearse_alongside = run.rehearse_alongside
     while True:
@@ -87,10 +83,11 @@ async def acall_function(context: DurableContext, function: Function, give_up_on
         run.replace(log)
 
 
-def _begin_history(context: DurableContext, log: StepLog) -> bool:
+def begin_history(context: DurableContext, log: StepLog) -> bool:
     """Write a first record if a time limit or another crash can end a task without a history. Return whether it did.
 
-    The broker unwinds only a task that has a history, and accepts no record after it has ended the attempt.
+    The broker unwinds only a task that has a history, and accepts no record after it has ended the attempt. Call this
+    after decoding the arguments, because a history implies that the task's code has accepted them.
     """
     if log.children is None or log.writer.next_unsent_number or log.is_dry_run or context.side_state.omits_marks:
         return False  # Before log format 15, which has introduced the marks, nothing unwinds.

@@ -12,7 +12,7 @@ from tq import limits
 from tq.attempt.checkpoints import afetch_page, fetch_page
 from tq.attempt.outcomes import MISMATCHED, STOPPED_OUTCOME, PermanenceCheck, is_futile, outcome_of_error
 from tq.durable.context import DurableContext, has_used_attempts
-from tq.durable.function_calls import acall_function, call_function
+from tq.durable.function_calls import acall_function, begin_history, call_function
 from tq.durable.replay.branches import enter_function
 from tq.durable.replay.cancellations import track_timeouts, track_trio_timeouts
 from tq.durable.replay.lost_cleanups import has_aborted_cleanup
@@ -34,6 +34,7 @@ __all__ = [
     "acall_function",
     "afinish_run",
     "aload_history",
+    "begin_history",
     "call_function",
     "enter_function",
     "fail_run",

@@ -198,6 +198,16 @@ def test_arguments_that_no_release_accepts_still_kill_the_task(cluster: Cluster)
     assert not cluster.effects
 
 
+def test_deadline_does_not_pause_a_task_whose_arguments_no_code_has_accepted(cluster: Cluster) -> None:
+    old, new = Release("old", []), Release("new", [], PricedOrder)
+    sell, _sell = old.saga(deadline=86_400), new.saga(deadline=86_400)
+    cluster.broker.use(old.app)
+    cluster.broker.run(new.app)
+    handle = sell.submit(old.order)
+    cluster.broker.advance(1200)
+    assert handle.status().state == "dead"
+
+
 def test_postponed_task_is_handed_over_at_its_last_try(cluster: Cluster) -> None:
     old, new = Release("old", cluster.effects), Release("new", cluster.effects, PricedOrder)
     mail, _mail = old.task("mail"), new.task("mail")
