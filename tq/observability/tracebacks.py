@@ -16,7 +16,9 @@ _texts: Final[dict[tuple[object, ...], str]] = {}
 class _Stack(StackSummary):
     def format_frame_summary(self, frame_summary: FrameSummary, **options: Any) -> str:
         frame = frame_summary
-        key = frame.filename, frame.name, frame.line, frame.lineno, frame.end_lineno, frame.colno, frame.end_colno
+        numbers = range(frame.lineno or 0, frame.end_lineno or 0)  # A file can change in any line of a statement.
+        source = frame.line, *[FrameSummary(frame.filename, number + 1, "").line for number in numbers]
+        key = frame.filename, frame.name, source, frame.lineno, frame.end_lineno, frame.colno, frame.end_colno
         if (text := _texts.get(key)) is None:
             text = super().format_frame_summary(frame, **options)
             if len(_texts) >= FRAMES_MAX:

@@ -1,6 +1,7 @@
 """The cached formatting of tracebacks."""
 
 import traceback
+from pathlib import Path
 
 import pytest
 
@@ -20,3 +21,14 @@ def test_text_is_that_of_the_standard_library(divisors: tuple[int, int]) -> None
         group = ExceptionGroup("both", [error, KeyError("key")])
         group.__cause__ = error
     assert format_exception(group, None) == traceback.format_exception(group)
+
+
+def test_text_follows_a_changed_source_file(tmp_path: Path) -> None:
+    """Only the statement's second line changes."""
+    path = tmp_path / "module.py"
+    for name in ("one", "other"):
+        source = f"int(\n    {name!r}\n)\n"
+        path.write_text(source)
+        with pytest.raises(ValueError, match=name) as caught:
+            exec(compile(source, path, "exec"))
+        assert format_exception(caught.value, caught.tb) == traceback.format_exception(caught.value)
