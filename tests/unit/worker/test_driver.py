@@ -46,6 +46,7 @@ class FakeCore:
     out: list[m.Message] = attrs.field(factory=list)
     attempts: Orders = attrs.field(factory=Orders)
     claimer: Any = None
+    final_messages: Any = None
     log_events: list[Any] = attrs.field(factory=list)
     ended: list[Any] = attrs.field(factory=list)
     received: list[m.Message] = attrs.field(factory=list)
@@ -166,6 +167,17 @@ async def test_completions_in_a_backlog_wait_for_a_shared_tick(
     mock_clock.jump(1)
     await trio.testing.wait_all_tasks_blocked()
     assert [attempt for attempt, _outcome in core.ended] == [first, second]
+
+
+def test_quit_reports_the_completions_that_wait_for_a_shared_tick() -> None:
+    core, reported = FakeCore(), list[Any]()
+    core.final_messages = lambda: reported.extend(core.ended)
+    driver = a_shell(core)
+    queue = CompletionQueue(driver.on_finished, lambda _deliver: None)
+    driver.completion_queues = [queue]
+    queue.put(attempt := create_attempt(create_handlers(), "t"), STOPPED_OUTCOME)
+    driver.quit()
+    assert reported == [(attempt, STOPPED_OUTCOME)]
 
 
 async def test_driver_ticks_at_the_cores_wake_time(nursery: trio.Nursery) -> None:
