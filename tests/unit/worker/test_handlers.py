@@ -220,3 +220,18 @@ def test_bytecode_cache_is_not_taken_for_a_shadowing_module(tmp_path: Path) -> N
     program = "import sys; from tq.worker.handlers import load; sys.path.append('libraries'); load('mine')"
     command = [sys.executable, "-P", "-c", f"{program}; assert 'anyio' not in sys.modules"]
     subprocess.run(command, cwd=tmp_path, check=True, timeout=60)
+
+
+def test_loaded_app_has_imported_what_its_tasks_need() -> None:
+    """An interrupt must not arrive during an import. Embedded workers create their ``LoadedApp`` directly."""
+    script = """
+import sys, tq
+from tq.worker.handlers import LoadedApp
+app = tq.App()
+LoadedApp(app.handlers)
+assert {"tq.durable.operations.submits", "tq.durable.operations.undo"} <= sys.modules.keys()
+app.durable_task(name="durable")(lambda: None)
+LoadedApp(app.handlers)
+assert "tq.durable.replay.supervisor" in sys.modules
+"""
+    subprocess.run([sys.executable, "-c", script], check=True)
