@@ -105,7 +105,7 @@ RULES = [
     Rule("now plain-task", Differs(("now",)), "durable/waits.md#the-current-time"),
     Rule("now unchecked-history", Differs(("now",)), "durable/waits.md#the-current-time"),
     Rule("patched pause:run-new", Differs(("patched",)), "durable/deploying.md#versioning"),
-    Rule("patched branches:threads crash*", Differs(("patched",)), "reference/declarations.md#changing-a-durable-task"),
+    Rule("now|patched branches:threads", Excluded(), "reference/declarations.md#changing-a-durable-task"),
     Rule(f"outbox {DEDUPLICATED}", Differs(OUTBOX_HANDLE), "integrations/outbox.md#delivery"),
     Rule("outbox key:idempotency", Differs(WAIT_RESULT), "integrations/outbox.md#delivery"),
     Rule(

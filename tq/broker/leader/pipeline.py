@@ -77,11 +77,8 @@ class Pipeline:
 
     def has_room(self, operations: int, size: int) -> bool:
         """Return whether an entry of this size may be proposed now."""
-        return not self.entries or (
-            len(self.entries) < self.entries_max
-            and self.operations + operations <= self.budget.operations_max
-            and self.size + size <= BYTES_MAX
-        )
+        fits = self.operations + operations <= self.budget.operations_max and self.size + size <= BYTES_MAX
+        return not self.entries or (fits and self.has_slot)
 
     def add(self, term: int, index: int, callbacks: list[Done], operations: int, size: int) -> None:
         self.entries.append(ProposedEntry(term, index, callbacks, operations, size, self._monotonic_s()))
