@@ -7,14 +7,14 @@ from tests.tools.bytecodes.measure import take_samples
 
 SAMPLES_MAX = 300
 BUDGETS = {  # Instructions and calls of C code. The comments have the counts of 0.15.0.
-    ("submission", "Client"): (2_400, 145),  # 2,227 and 134
-    ("submission", "Leader"): (10_700, 440),  # 12,358 and 475
-    ("start", "Client"): (2_400, 145),  # 2,237 and 134
-    ("start", "Leader"): (18_000, 780),  # 19,149 and 792
-    ("start", "Worker"): (5_000, 210),  # 4,643 and 195
-    ("result", "Client"): (4_800, 320),  # 4,485 and 301
-    ("result", "Leader"): (15_000, 600),  # 16,052 and 621
-    ("result", "Worker"): (5_800, 210),  # 5,262 and 185
+    ("submission", "Client"): (2_070, 122),  # 2,227 and 134
+    ("submission", "Leader"): (9_300, 365),  # 12,358 and 475
+    ("start", "Client"): (2_080, 122),  # 2,237 and 134
+    ("start", "Leader"): (16_100, 665),  # 19,199 and 791
+    ("start", "Worker"): (4_950, 190),  # 4,643 and 195
+    ("result", "Client"): (4_500, 245),  # 4,485 and 301
+    ("result", "Leader"): (14_150, 550),  # 16,052 and 621
+    ("result", "Worker"): (4_850, 175),  # 5,262 and 185
 }
 
 
