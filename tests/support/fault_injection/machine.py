@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.system.powerloss.preload import compiler, skip_reason
-from tq.devserver.processes import Broker, Process
+lazy from tq.devserver.processes import Broker, Process  # The previous release, which benchmarks use, lacks it.
 
 __all__ = ["Delays", "Machine", "Machines", "compile_c", "skip_reason"]
 
