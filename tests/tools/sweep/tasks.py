@@ -88,7 +88,7 @@ def steps(step_count: int, row_count: int) -> int:
 
 @app.durable_task(name="parent")
 async def parent(way: str, child_count: int) -> int:
-    children = [plain.task(n) for n in range(child_count)]
+    children = (plain.task(n) for n in range(child_count))
     if way == "gather":
         return sum(await asyncio.gather(*(child.aresult() for child in children)))
     if way == "group":
