@@ -194,9 +194,8 @@ def require_plain(value: object) -> None:
         if kind is list:
             pending.extend(item)  # type: ignore[arg-type]
         elif kind is dict:
-            for key in item:  # type: ignore[attr-defined]
-                if type(key) is not str:
-                    raise ValueError("a map has a key that is not a string")
+            if not {str}.issuperset(map(type, item)):  # type: ignore[call-overload]
+                raise ValueError("a map has a key that is not a string")
             pending.extend(item.values())  # type: ignore[attr-defined]
         elif kind is int:
             if not INT_MIN <= item <= INT_MAX:  # type: ignore[operator]

@@ -275,10 +275,10 @@ def _install() -> None:
 class Prepared:
     """Follows the life of one workflow that the application has built. ``call`` is the code that has returned it."""
 
-    __slots__ = ("_call", "_candidate", "_context", "_ledger", "_name", "_number", "_origin", "_watch")
+    __slots__ = ("_call", "_candidate", "_context", "_is_submitted", "_ledger", "_name", "_number", "_origin", "_watch")
 
     def __init__(self, workflow: object, call: str, name: str) -> None:
-        self._number, self._candidate, self._watch = 0, None, None
+        self._number, self._candidate, self._watch, self._is_submitted = 0, None, None, False
         self._ledger: Ledger | None = None
         if (context := CURRENT.get(None)) is None:
             return
@@ -310,10 +310,13 @@ class Prepared:
             ledger.note_use(self._number)
 
     def submit(self) -> None:
+        ledger = self._ledger or _find_ledger()
+        if ledger and self._is_submitted and ledger.last_use == ledger.count and not ledger.suspects:
+            return  # One submission reads the workflow many times.
         self.extend()
         self._withdraw()
-        if (ledger := self._ledger or _find_ledger()) is not None:
-            ledger.has_submitted = True
+        if ledger is not None:
+            ledger.has_submitted, self._is_submitted = True, ledger is self._ledger
 
     def close(self) -> None:
         self.excuse()
