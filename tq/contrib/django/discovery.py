@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Iterator
 from importlib import import_module
+from itertools import compress, repeat
 from typing import Any
 
 from django.conf import settings
@@ -48,6 +49,7 @@ def find_declared(task: Any) -> Any:
 def find_globals(kind: type) -> Iterator[tuple[str, Any]]:
     """Yield the dotted path and the value of each module-level variable of this class."""
     for module_name, module in list(sys.modules.items()):
-        for name, value in list(getattr(module, "__dict__", {}).items()):
-            if kind in type(value).__mro__:  # isinstance would evaluate Django's lazy objects.
-                yield f"{module_name}.{name}", value
+        variables = dict(getattr(module, "__dict__", {}))
+        classes = map(type, variables.values())  # isinstance would evaluate Django's lazy objects.
+        for name, value in compress(variables.items(), map(issubclass, classes, repeat(kind))):
+            yield f"{module_name}.{name}", value

@@ -8,11 +8,12 @@ from tests.unit.broker.authn.guarded import make_key
 from tests.unit.broker.authz.restricted import OTHER, VISIBLE, Both
 from tests.unit.broker.rig import task, task_id
 from tq.auth.permissions import key_value_prefix
-from tq.broker.leader.proposer import Proposer
+from tq.broker.leader import proposer
 from tq.errors import Backpressure, Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
 from tq.model.enums import PROMISE_SCHEMA_HEADER, SubmitOutcome
 from tq.model.task_spec import JSON, ON_DONE
 from tq.protocol import messages as m
+from tq.statemachine.apply import encode_entry
 
 GROUP, UNKNOWN = b"g" * 16, task_id(99)
 YES = [0, ["text/plain", b"yes"]]
@@ -142,7 +143,7 @@ def test_duplicate_of_a_purged_task_is_identified_only_in_a_visible_queue(
 ) -> None:
     with monkeypatch.context() as patch:
         if not records_queue:  # The tombstones of release 0.4.0 have no queue.
-            patch.setattr(Proposer, "_format_for", lambda _self, _commands: 5)
+            patch.setattr(proposer, "encode_entry", lambda ms, commands, _format: encode_entry(ms, commands, 5))
         both = Both()
         for number, queue in ((5, "secret"), (6, "mail.a")):
             both.admin.submit(task(number, queue=queue, unique=(queue, 1), unique_ms=600_000))
