@@ -9,6 +9,7 @@ import pytest
 
 from tests.unit.config_cases import INVALID_CLUSTERS, INVALID_FILES, cluster, entry, load, load_errors
 from tq import config as c
+from tq.config.validators import Between
 from tq.errors import ConfigError
 
 PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "configuration.md").read_text()
@@ -265,7 +266,7 @@ def test_integer_limits_are_inclusive(tmp_path: Path, key: str) -> None:
     section, _, name = key.partition(".")
     field = KEYS[key]
     bounds = field.validator
-    assert isinstance(bounds, c.Between)
+    assert isinstance(bounds, Between)
     assert bounds.low <= field.default <= bounds.high
     for value in (bounds.low - 1, bounds.high + 1):
         assert any(

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from types import CodeType
 from typing import Any, Final
 
-_UNASSIGNED_TOOL_IDS: Final = (3, 4)  # The others belong to debuggers, coverage tools, profilers and optimizers.
+_UNASSIGNED_TOOL_IDS: Final = (4, 3)  # Hypothesis needs 3. The others belong to debuggers, profilers and the like.
 _tool_ids: Final[list[int]] = []
 _lock: Final = threading.Lock()
 _listeners: Final[dict[int, tuple[Callable[..., None], ...]]] = {}
