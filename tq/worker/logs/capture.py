@@ -321,10 +321,11 @@ class _LastHandler(logging.NullHandler):
     def handle(self, record: logging.LogRecord) -> bool:
         output, call = _State.output or Output(), _find_call(record)
         is_watched = call is not None
-        if self._logger is not None:
-            is_for_another_call = call is not self._call() if is_watched else self.is_needed()
-            if is_for_another_call:
-                return True
+        # The handler may belong to another call. That call can also have removed it during this thread's loop.
+        if self._logger is not None and (
+            call is not self._call() if is_watched else self.is_needed() or self not in self._logger.handlers
+        ):
+            return True
         call = call or _describe_call(output, record, record.name)
         if self._logger is None:
             call.handlers = []

@@ -520,6 +520,18 @@ threads = [threading.Thread(target=call) for call in calls]
     assert len(run("", task, "json").lines) == 40
 
 
+def test_line_is_written_once_if_another_thread_logs_during_its_call(run: Run) -> None:
+    setup = """
+def let_another_thread_log(record):
+    if record.msg == 'first':
+        thread = threading.Thread(target=log.info, args=['second'])
+        thread.start(), thread.join()
+    return True
+file(filter=let_another_thread_log)
+"""
+    assert [line["event"] for line in run(setup, "log.info('first')", "json").lines] == ["second", "first"]
+
+
 def test_lines_that_structlog_renders_as_bytes_are_masked_and_kept(run: Run) -> None:
     renderer = "structlog.processors.JSONRenderer(lambda values, **_: json.dumps(values).encode())"
     setup = f"structlog.configure([{renderer}], logger_factory=structlog.BytesLoggerFactory())"
