@@ -15,7 +15,7 @@ from tq.auth.permissions import QueueScope
 from tq.broker.authz.auditing import Auditor
 from tq.broker.core.handler_table import handles
 from tq.broker.core.requester import Requester
-from tq.broker.replica.leader_check import LeaderCheck
+from tq.broker.leader.leadership import Leadership
 from tq.broker.replica.replica import Replica
 from tq.errors import PermissionDenied, Unsupported
 from tq.model.owners import drops_owners, owner_tag
@@ -31,7 +31,7 @@ SCHEDULES_PER_CHUNK: Final = 100
 @attrs.frozen(eq=False)
 class ErasureHandlers:
     _replica: Replica
-    _leader_check: LeaderCheck
+    _leadership: Leadership
     _auditor: Auditor
 
     @handles(m.CheckErasure)
@@ -43,7 +43,7 @@ class ErasureHandlers:
             self._check_versions(message.owner, requester.principal.queues)
             self._replica.chunked_replies.reply(requester, rid, self._search_and_reply(requester, message, tag))
 
-        self._leader_check.confirm(
+        self._leadership.leader_check.confirm(
             requester, rid, lambda index: self._replica.when_applied(requester, rid, index, respond)
         )
 
@@ -63,12 +63,14 @@ class ErasureHandlers:
 
     def _search_and_reply(self, requester: Requester, message: m.CheckErasure, tag: str) -> Iterator[None]:
         scope = requester.principal.queues
+        has_backlog = self._has_older_rows(message.elapsed_ms)  # This comes first, because a sent row becomes a task.
         queues = yield from self._find_queues(tag, needs_all=not scope.is_unrestricted)
         has_hidden, facts = bool(scope.find_hidden([*queues])), {"owner": message.owner}
+        is_erased = not queues and not has_backlog
 
         def reply() -> None:
             index, is_restricted = self._replica.applied_index, not scope.is_unrestricted
-            requester.send(m.CheckErasureReply(message.rid, index, not queues, has_hidden, is_restricted))
+            requester.send(m.CheckErasureReply(message.rid, index, is_erased, has_hidden, is_restricted, has_backlog))
 
         if message.is_start and has_hidden:
             error = PermissionDenied(
@@ -77,10 +79,17 @@ class ErasureHandlers:
             )
             reject = partial(requester.send_error, message.rid, error)
             self._auditor.record_denial(requester, "owner.erase", facts, error.code, reject)
-        elif message.is_start or not queues:
+        elif message.is_start or is_erased:
             self._auditor.record(requester, "owner.erase" if message.is_start else "owner.erased", facts, reply)
         else:
             reply()
+
+    def _has_older_rows(self, elapsed_ms: int | None) -> bool:
+        """Return whether a relay has last reported a waiting outbox row that was written before the erasure began."""
+        return elapsed_ms is not None and any(
+            report["waiting"] and report["oldest_ms"] + report["age_ms"] >= elapsed_ms
+            for report in self._leadership.outbox_reports.list_recent()
+        )
 
     def _find_queues(self, tag: str, *, needs_all: bool) -> Generator[None, None, set[str]]:
         """Return the queues of the schedules and tasks with a tag. Without ``needs_all``, one of them is enough."""

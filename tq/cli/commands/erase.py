@@ -1,5 +1,7 @@
 """``tq erase``: cancel and delete everything that belongs to one owner."""
 
+from contextlib import ExitStack
+from functools import partial
 from typing import Annotated, Final
 
 import typer
@@ -7,10 +9,14 @@ import typer
 from tq.cli import times
 from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, Yes, confirm, connect, fail
 from tq.cli.console import echo, print_message
+from tq.cli.options import shared
 from tq.cli.output import render
 from tq.errors import InvalidState, WaitTimeout
 from tq.util.quantities import pluralize
 lazy from tq.client.filters import check_owner
+lazy from tq.client.operations.outbox_search import OWNER_SEARCHES
+lazy from tq.contrib.outbox.diagnosis import find_owned
+lazy from tq.contrib.outbox.tables import open_named_database
 
 UNREACHABLE: Final = (
     "each node's journal",
@@ -21,7 +27,8 @@ UNREACHABLE: Final = (
     "the audit log",
     "the keys of configured limits",
     "tasks that have no owner",
-    "worker logs, error trackers and undelivered outbox rows",
+    "worker logs and error trackers",
+    "rejected outbox rows, and without --outbox, rows that no relay has reported",
 )
 """The places in ``docs/operations/erasure.md`` that can still hold an owner's data."""
 
@@ -33,6 +40,7 @@ def erase(
         str,
         typer.Option("--wait", metavar="DURATION", help="How long to wait for tasks to stop and cleanups to finish."),
     ] = "2m",
+    outbox: shared.InspectedOutbox = None,
     yes: Yes = False,
     common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
@@ -43,10 +51,16 @@ def erase(
 
     It needs an operator's API key for all queues that the owner uses. To preview it, run `tq list --owner OWNER`.
 
+    It waits for all outbox rows that a relay has reported. With --outbox, it reads the outbox itself, and waits only
+    for the owner's rows.
+
     Example: tq erase customer-42
     """
     owner, wait_s = check_owner(owner), times.parse_duration("--wait", wait) or 0
-    with connect(context, common) as client:
+    with connect(context, common) as client, ExitStack() as stack:
+        if outbox is not None:
+            OWNER_SEARCHES.append(search := partial(find_owned, open_named_database(outbox)))
+            stack.callback(OWNER_SEARCHES.remove, search)
         confirm(context, yes, f"Cancel and permanently delete all tasks, promises and schedules of owner {owner}?")
         try:
             erasure = client.erase(owner, timeout=wait_s)

@@ -46,8 +46,10 @@ ADVICE: Final = {
     "work yourself and run `tq purge ID`.",
     "shared": "Another owner shares this task. When it has finished and its result was read, run `tq purge ID`.",
     "unfinished": "The task or its cleanup has not finished. `tq explain ID` shows what it is waiting for.",
-    "outbox": "The task is still in the outbox, and would run later. Commit its transaction, and run a worker or "
-    "`manage.py tq_outbox --once`.",
+    "outbox": "The task is still in the outbox, and would run later. Commit its transaction, and run a relay, such "
+    "as a worker with `--outbox`.",
+    "outbox_backlog": "A relay has reported outbox rows from before the erasure, which may be the owner's. Wait until "
+    "they are sent, or let `tq erase OWNER --outbox DATABASE` examine them.",
     "needed": "Another task or a hook still needs this task, or it was submitted during the erasure.",
     "declared": "An app declares this schedule, so it was only paused. Remove it from the code.",
 }
@@ -84,7 +86,7 @@ class ErasureOperations(BulkOperations, ScheduleOperations):
 
         The call returns only if no task, promise or schedule of the owner is left. It keeps failed cleanups, and tasks
         that another owner shares. You can repeat it. The brokers' journals and your backups still hold the data.
-        In a Django project, it also waits until the project's outbox has sent the owner's tasks.
+        It also waits for the owner's tasks in a Django project's outbox, or else for all rows that a relay reports.
 
         Args:
             owner: The owner, as in the task option ``owner``.
@@ -124,6 +126,8 @@ class _Eraser:
         self.result = Erasure(owner)
         self._operations = operations
         self._owner = owner
+        self._started_ms = operations.clock.monotonic_ms()
+        self._reads_outbox = False
         self._is_restricted = False  # Whether the API key is restricted to some queues.
         self._cancelled: set[str] = set()  # A cancellation is audited, so it is not repeated for the tasks it spares.
         self._cleaned_up: set[tuple[str, int]] = set()  # By ID and fencing token, which a retry changes.
@@ -136,8 +140,11 @@ class _Eraser:
             unsent = self._list_unsent()  # This comes first, because a row is deleted only after its task was created.
             schedules = yield from self._remove_schedules()
             tasks = yield from self._list_tasks()
-            if not (tasks or schedules or unsent) and (yield from self._check_hidden(tasks, {}, schedules)).is_erased:
-                return self.result
+            if not (tasks or schedules or unsent):
+                reply = yield from self._check_hidden(tasks, {}, schedules)
+                if reply.is_erased:
+                    return self.result
+                unsent = [_describe("outbox", "", "", "unsent", "outbox_backlog")] * reply.has_backlog
             causes = yield from self._find_causes(tasks)
             kept = _add_needed(causes, tasks, self._blockers)
             is_waiting = "unfinished" in causes.values()
@@ -163,8 +170,9 @@ class _Eraser:
 
     def _check(self, *, is_start: bool = False) -> Operation[m.CheckErasureReply]:
         """Ask the leader what is left in any queue. It rejects an erasure that could miss a task or lose a cleanup."""
+        elapsed_ms = None if self._reads_outbox else self._operations.clock.monotonic_ms() - self._started_ms
         return self._operations.request(
-            lambda rid: m.CheckErasure(rid, self._owner, is_start), m.CheckErasureReply, None
+            lambda rid: m.CheckErasure(rid, self._owner, is_start, elapsed_ms), m.CheckErasureReply, None
         )
 
     def _check_hidden(
@@ -204,8 +212,9 @@ class _Eraser:
         return remaining
 
     def _list_unsent(self) -> list[dict[str, str]]:
-        specs = [spec for search in OWNER_SEARCHES for spec in search(self._owner)]
-        return [_describe("task", to_text(spec.id), spec.type, "unsent", "outbox") for spec in specs]
+        found = [specs for search in OWNER_SEARCHES if (specs := search(self._owner)) is not None]
+        self._reads_outbox = bool(found)
+        return [_describe("task", to_text(spec.id), spec.type, "unsent", "outbox") for specs in found for spec in specs]
 
     def _list_tasks(self) -> Operation[list[TaskInfo]]:
         tasks: list[TaskInfo] = []

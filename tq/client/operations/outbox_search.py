@@ -12,8 +12,8 @@ Target = bytes | str
 
 OUTBOX_SEARCHES: Final[list[Callable[[Collection[Target]], set[Target] | None]]] = []
 """Framework hooks that return the targets that are in their outbox, or None if they have no outbox."""
-OWNER_SEARCHES: Final[list[Callable[[str], list[Spec]]]] = []
-"""Framework hooks that return an owner's tasks that are waiting in their outbox."""
+OWNER_SEARCHES: Final[list[Callable[[str], list[Spec] | None]]] = []
+"""Hooks that return an owner's tasks that are waiting in their outbox, or None if they have no outbox."""
 
 
 def search_outbox(targets: Collection[Target]) -> set[Target] | None:

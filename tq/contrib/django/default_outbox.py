@@ -130,19 +130,22 @@ def find_in_outbox(targets: Collection[Target]) -> set[Target] | None:
     return None
 
 
-def find_owned(owner: str) -> list[Spec]:
-    """Return the owner's tasks in unsent rows. Raises the database's error, because an erasure must not guess."""
+def find_owned(owner: str) -> list[Spec] | None:
+    """Return the owner's tasks in unsent rows, or None if the project has no outbox.
+
+    Raises the database's error, because an erasure must not guess.
+    """
 
     def read(connection: Any) -> list[Spec]:
         rows = outbox_table.search(connection, [owner_tag(owner)])
         return [spec for _created_ms, data in rows for spec in read_row(data)[0] if owner_of(spec.tags) == owner]
 
     try:
-        return _read_outbox(read) or []
+        return _read_outbox(read)
     except Error as error:
         if not is_missing_table(error):
             raise
-    return []
+    return None
 
 
 def _read_outbox[T](read: Callable[[Any], T]) -> T | None:

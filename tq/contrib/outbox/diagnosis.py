@@ -1,17 +1,17 @@
-"""Looks into an outbox for ``tq doctor`` and ``tq explain``, because the brokers cannot see its rows."""
+"""Looks into an outbox for ``tq doctor``, ``tq explain`` and ``tq erase``, because the brokers cannot see its rows."""
 
 import threading
 from typing import Final, NamedTuple
 
-from tq.client.operations.outbox import check_data, unpack
+from tq.client.operations.outbox import read_row
 from tq.contrib.outbox.admin import RECENT_MS, OutboxStatus, describe_brokers, find_relay, read_brokers, read_status
 from tq.contrib.outbox.database import Database, use_database
 from tq.contrib.outbox.destinations import split_type
 from tq.contrib.outbox.relay_lease import HANDOVER_AFTER_MS, LEASE_MS
 from tq.contrib.outbox.rows import escape_unprintable
-from tq.errors import Unsupported
 from tq.limits import ID_BYTES
-from tq.model.task_spec import parse
+from tq.model.owners import owner_of, owner_tag
+from tq.model.task_spec import Spec
 from tq.system import RealClock
 from tq.util.quantities import pluralize
 from tq.util.shell_quote import command
@@ -22,6 +22,7 @@ WATCH_S: Final = 3.0
 WATCH_POLL_S: Final = 0.1
 TAKEOVER_S: Final = (LEASE_MS + HANDOVER_AFTER_MS) / 1000
 BATCHES_CHECKED_MAX: Final = 20
+PAGE_ROWS: Final = 200
 START_RELAY: Final = "start a relay with `tq worker MODULE --outbox DATABASE`. If one is running, check its log"
 
 
@@ -91,23 +92,38 @@ def find_task(database: Database, digits: str) -> OutboxTask | None:
         if not rows and len(digits) == 2 * ID_BYTES:
             # A workflow is one row, which is labelled with its first task. Its other IDs appear only in the data.
             id = bytes.fromhex(digits)
-            search = "POSITION(? IN data)" if database.is_postgresql else "INSTR(data, ?)"
-            query = f"SELECT data, {columns} FROM tq_outbox WHERE {search} > 0 ORDER BY seq LIMIT {BATCHES_CHECKED_MAX}"
+            query = f"SELECT data, {columns} FROM tq_outbox WHERE {_build_search(database)} ORDER BY seq"
+            query += f" LIMIT {BATCHES_CHECKED_MAX}"
             rows = [values for data, *values in database.run(query, id) if _creates(data, id)]
         relay = find_relay(database, RECENT_MS)
     return _describe_task(relay, *rows[0]) if rows else None
 
 
+def find_owned(database: Database, owner: str) -> list[Spec]:
+    """Return an owner's tasks in the rows that are waiting. Raises ConfigError."""
+    query = f"SELECT seq, data FROM tq_outbox WHERE error IS NULL AND seq > ? AND {_build_search(database)}"
+    specs, after = list[Spec](), 0
+    with use_database(database), database.read_only():
+        while rows := database.run(f"{query} ORDER BY seq LIMIT {PAGE_ROWS}", after, owner_tag(owner).encode()):
+            specs += [spec for _seq, data in rows for spec in _read(data)[0] if owner_of(spec.tags) == owner]
+            after = rows[-1][0]
+    return specs
+
+
+def _build_search(database: Database) -> str:
+    """Return the SQL condition that a row's data contains the bytes of the next parameter."""
+    return "POSITION(? IN data) > 0" if database.is_postgresql else "INSTR(data, ?) > 0"
+
+
+def _read(data: object) -> tuple[list[Spec], list[bytes]]:
+    """Like ``read_row``, for a column that can have any type in a corrupt SQLite table."""
+    return read_row(bytes(data)) if isinstance(data, bytes | memoryview) else ([], [])
+
+
 def _creates(data: object, id: bytes) -> bool:
     """Return whether a row's data submits the task or group ``id``, instead of only referring to it."""
-    if not isinstance(data, bytes | memoryview):
-        return False
-    try:
-        check_data(bytes(data))
-        specs, groups = unpack(bytes(data))
-        return id in [*(parse(spec).id for spec in specs), *(group_id for group_id, *_ in groups)]
-    except ValueError, Unsupported:  # The row is corrupt, or a newer version wrote it.
-        return False
+    specs, group_ids = _read(data)
+    return id in group_ids or any(spec.id == id for spec in specs)
 
 
 def _describe_task(

@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import sqlite3
+from contextlib import closing
 from uuid import UUID
 
 import pytest
@@ -23,6 +25,9 @@ from tq import (
     sleep,
     step,
 )
+from tq.client.operations.outbox import report_outbox
+from tq.client.sync_client import client_method
+from tq.contrib.outbox import Relay, create_tables, outbox
 from tq.model.enums import Feature
 from tq.statemachine import format_version
 from tq.statemachine.commands import admin
@@ -305,6 +310,40 @@ def test_hidden_cleanup_keeps_the_erasure_from_succeeding(app, broker):
         connect(broker).erase("acme")
     assert [row["cause"] for row in caught.value.detail["remaining"]] == ["hidden", "needed"]
     assert audited(broker) == [("owner.erase", "")]
+
+
+@pytest.mark.parametrize(("waiting", "rejected", "is_erased"), [(1, 0, False), (0, 1, True)])
+def test_reported_outbox_rows_keep_an_erasure_from_succeeding(broker, waiting, rejected, is_erased):
+    client, report = connect(broker), client_method(report_outbox)
+    report(broker.client, "shop", waiting, 0, rejected, is_foreign=False, timeout=5)
+    if not is_erased:
+        with pytest.raises(WaitTimeout, match="--outbox") as caught:
+            client.erase("acme", timeout=1)
+        assert [row["cause"] for row in caught.value.detail["remaining"]] == ["outbox_backlog"]
+        assert audited(broker) == [("owner.erase", "")]
+        report(broker.client, "shop", 0, 0, 0, is_foreign=False, timeout=5)
+    assert client.erase("acme") == Erasure("acme")
+
+
+def test_command_waits_only_for_the_owners_rows_in_a_named_outbox(app, broker, tmp_path):
+    url, work = f"sqlite:///{tmp_path}/shop.db", app.task(name="work")(lambda: None)
+    create_tables(url)
+    broker.run(app)
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as connection, connection, outbox(connection):
+        connection.execute("BEGIN")
+        work.options(owner="acme").submit()
+        work.options(owner="bolt-2").submit()
+    client_method(report_outbox)(broker.client, "shop", 2, 0, 0, is_foreign=False, timeout=5)
+
+    def erase(owner):
+        command = "erase", owner, "--yes", "--wait", "1s", "--outbox", url, "-o", "json"
+        result = run(FakeClient(erase=broker.client.erase), *command)
+        return result.exit_code, [(row["type"], row["cause"]) for row in json.loads(result.stdout)["remaining"]]
+
+    assert (erase("acme"), erase("bolt")) == ((1, [("work", "outbox")]), (0, []))
+    assert Relay(url, app).send() == 2
+    assert erase("acme") == (0, [])
+    assert [list(task.tags) for task in broker.client.list_all()] == [["tq-owner:bolt-2"]]
 
 
 def test_command_asks_first_and_names_what_it_cannot_reach():
