@@ -17,7 +17,7 @@ from copy import copy
 from functools import partial
 from typing import Any, Final, cast
 
-from tq.durable.context import CURRENT, DurableContext, has_used_attempts, is_last_attempt
+from tq.durable.context import CURRENT, DurableContext, is_last_attempt
 from tq.durable.history.entries import AttemptHistory
 from tq.durable.operations.continuation import ContinueAsNew
 from tq.durable.operations.pauses import pause_instead_of_failing
@@ -27,7 +27,6 @@ from tq.durable.replay.sequencer import CHECK
 from tq.durable.replay.step_log import StepLog
 from tq.durable.replay.warnings import warn_vanished_error
 from tq.durable.retries import may_resume
-from tq.model.step_record import EMPTY_ROW
 from tq.util.event_loop import current_loop_task
 from tq.verdicts import Fatal, Stopped, deciding, parts_of
 lazy from tq.durable.replay.interrupter import Interrupter
@@ -81,20 +80,6 @@ async def acall_function(context: DurableContext, function: Function, give_up_on
         log.write_notes()
         await log.writer.aflush()
         run.replace(log)
-
-
-def begin_history(context: DurableContext, log: StepLog) -> bool:
-    """Write a first record if a time limit or another crash can end a task without a history. Return whether it did.
-
-    The broker unwinds only a task that has a history, and accepts no record after it has ended the attempt. Call this
-    after decoding the arguments, because a history implies that the task's code has accepted them.
-    """
-    if log.children is None or log.writer.next_unsent_number or log.is_dry_run or context.side_state.omits_marks:
-        return False  # Before log format 15, which has introduced the marks, nothing unwinds.
-    if context.deadline is not None or context.crashes or (context.timeout_ms and has_used_attempts(context)):
-        log.append(EMPTY_ROW, continues=False)
-        log.precaution_count = log.writer.next_unsent_number
-    return log.precaution_count > 0
 
 
 class _Ending:

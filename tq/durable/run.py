@@ -12,7 +12,7 @@ from tq import limits
 from tq.attempt.checkpoints import afetch_page, fetch_page
 from tq.attempt.outcomes import MISMATCHED, STOPPED_OUTCOME, PermanenceCheck, is_futile, outcome_of_error
 from tq.durable.context import DurableContext, has_used_attempts
-from tq.durable.function_calls import acall_function, begin_history, call_function
+from tq.durable.function_calls import acall_function, call_function
 from tq.durable.replay.branches import enter_function
 from tq.durable.replay.cancellations import track_timeouts, track_trio_timeouts
 from tq.durable.replay.lost_cleanups import has_aborted_cleanup
@@ -34,7 +34,6 @@ __all__ = [
     "acall_function",
     "afinish_run",
     "aload_history",
-    "begin_history",
     "call_function",
     "enter_function",
     "fail_run",
@@ -192,10 +191,7 @@ def _record_end(context: DurableContext, step_log: StepLog, outcome: AttemptOutc
     if context.has_tags and not has_succeeded and _leaves_cleanup_undone(step_log):
         step_log.write_notes()  # The broker recognizes only the exact rows.
         step_log.append(step_record.ABORTED_CLEANUP_ROW, continues=False)
-    has_no_work = 0 < step_log.precaution_count == step_log.writer.next_unsent_number
-    if has_no_work and kind in (FAIL, SNOOZE) and not step_log.is_stopping and step_log.is_settled:
-        step_log.append(step_record.WITHDRAWAL_ROW, continues=False)
-    elif is_last and step_log.is_settled:
+    if is_last and step_log.is_settled:
         step_log.write_notes()
         step_log.append_if_room(step_record.SETTLED_ROW)
 

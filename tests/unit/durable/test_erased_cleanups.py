@@ -360,3 +360,48 @@ def test_block_runs_if_the_task_reaches_its_crash_limit_before_its_first_step(br
     broker.run(shop.app)
     broker.advance(120)
     assert (handle.status().reason, shop.log) == ("poison", ["refund"])
+
+
+@pytest.mark.parametrize("cause", ["crash", "timeout"])
+def test_block_runs_if_the_task_is_cancelled_after_its_first_step_was_cut_off(broker, cause):
+    shop = Shop()
+
+    @step(name="hold")
+    async def hold() -> None:
+        shop.log.append("hold")
+        await asyncio.Event().wait()
+
+    @shop.app.durable_task(name="order", timeout=10, retry=Retry(backoff_base=DAY, cap=DAY))
+    async def order() -> None:
+        try:
+            await hold()
+        finally:
+            await shop.arefund()
+
+    broker.use(shop.app)
+    worker, handle = broker.worker(shop.app), order.submit()
+    broker.advance(1 if cause == "crash" else 20)
+    worker.kill()
+    broker.advance(120)
+    handle.cancel()
+    broker.run(shop.app)
+    broker.advance(120)
+    assert (handle.status().ended, shop.log) == (True, ["hold", "refund"])
+
+
+@pytest.mark.parametrize("unique", ["key", Debounce("key", 1)])
+def test_timeout_does_not_keep_a_newer_submission_from_replacing_the_arguments(broker, unique):
+    app, amounts = App(runtime="asyncio"), []
+
+    @app.durable_task(name="order", unique=unique, timeout=1, retry=Retry(backoff_base=60))
+    async def order(amount: int) -> None:
+        amounts.append(amount)
+        if amount < 0:
+            await asyncio.Event().wait()
+
+    broker.run(app)
+    order.submit(-1)
+    broker.advance(5)
+    order.submit(1)
+    broker.advance(600)
+    assert amounts == [-1, 1]

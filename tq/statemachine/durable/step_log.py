@@ -39,7 +39,7 @@ from typing import Any, Final, NamedTuple
 
 from tq import limits
 from tq.errors import TqError
-from tq.model import cbor, signal_record, step_record, value_record
+from tq.model import cbor, cleanup_rows, signal_record, step_record, value_record
 from tq.model.divergence import is_durable_row
 from tq.model.enums import ReportOutcome, State
 from tq.model.positions import ITEM_ID, STEP_ITEM_UNDO
@@ -60,7 +60,7 @@ from tq.statemachine.durable import (
     retried_errors,
 )
 from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
-from tq.statemachine.log_formats import SHORT_ERRORS_FORMAT, START_RECORDS_FORMAT, UNWINDING_FORMAT
+from tq.statemachine.log_formats import SHORT_ERRORS_FORMAT, START_RECORDS_FORMAT
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
@@ -164,6 +164,7 @@ _NOT_UNDONE: Final = _EMPTY_HEADER[3:7]  # From ``undo_ms`` to ``successor``.
 _NOT_HANDED_OVER: Final = _EMPTY_HEADER[10:]
 TIME_BYTES: Final = 8  # The log time that precedes each record.
 _LEADING_ROWS: Final = 3
+_FIRST_ROWS: Final = (cleanup_rows.START_ROW, step_record.STRICT_ROW)  # These precede a durable task's first record.
 _PLACEHOLDER_ID: Final = bytes(limits.ID_BYTES)  # Stands in for the previous undo during validation.
 
 
@@ -299,6 +300,20 @@ def append_resolution(ctx: ApplyContext, task: t.Task, record: bytes) -> bool:
     The task must not be running. Return False if the step log is full.
     """
     return _append_own(ctx, task, record, reserves=0)
+
+
+def begin_if_durable(ctx: ApplyContext, task: t.Task) -> None:
+    """Give a durable task a step log, if it has none and the broker is ending its attempt. The caller saves the task.
+
+    Its first step may have begun inside a ``try`` block, and only a task with a step log unwinds. The worker cannot
+    write one any more, and writing one in advance would cost every durable task a log entry.
+    """
+    session = ctx.sessions.get(task.session) if task.state is State.RUNNING else None
+    if session is not None and ctx.types.names[task.type] in session.durable_types and not count_records(ctx.txn, task):
+        task.flags |= t.HAS_CHECKPOINT_OR_STEPS
+        write_header(ctx.txn, task.id, read_header(ctx.txn, task)._replace(is_durable=True))
+        for row in _FIRST_ROWS:
+            _append_own(ctx, task, row, 0)
 
 
 def append_ending(ctx: ApplyContext, task: t.Task) -> bool:
@@ -509,18 +524,25 @@ def read_last_record(txn: ReadTxn, task: t.Task) -> bytes:
     return b"" if row is None else row[TIME_BYTES:]
 
 
-def delete_if_withdrawn(ctx: ApplyContext, task: t.Task) -> None:
-    """Delete a step log that has no work, because any log keeps newer submissions from replacing or correcting a task.
+def has_steps(txn: ReadTxn, task: t.Task) -> bool:
+    """Return whether the task's step log has more than the rows of ``begin_if_durable`` and ``append_ending``."""
+    count = count_records(txn, task) - task.is_unwinding
+    if count != len(_FIRST_ROWS):
+        return count > 0
+    rows, _cursor, _size = read_page(txn, task.id, b"", 0, rows_min=count)
+    return tuple([row for _time_ms, row in rows[:count]]) != _FIRST_ROWS
 
-    The caller saves the task.
-    """
-    if ctx.state_format >= UNWINDING_FORMAT and read_last_record(ctx.txn, task) == step_record.WITHDRAWAL_ROW:
-        delete(ctx, task)
-        set_handovers(ctx.txn, task, 0)
+
+def has_work(txn: ReadTxn, task: t.Task) -> bool:
+    """Return whether a task has steps, a checkpoint or a handover."""
+    if not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
+        return False
+    has_checkpoint = txn.get(Table.HISTORY, keys.checkpoint(task.id)) is not None
+    return has_checkpoint or not count_records(txn, task) or has_steps(txn, task)
 
 
 def delete(ctx: ApplyContext, task: t.Task) -> None:
-    """Delete the step log of a task that is being purged, continues as new or has withdrawn the log."""
+    """Delete the step log of a task that is being purged or continues as new."""
     header = read_header(ctx.txn, task)
     if not header.record_count:
         return

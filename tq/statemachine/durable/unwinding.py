@@ -10,7 +10,7 @@ worker gives that proof by reporting a suspension or a final failure as *settled
 
 from tq import limits
 from tq.model import step_record
-from tq.model.enums import Feature
+from tq.model.enums import Feature, Reason
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.durable import cleanup_record, step_log
 from tq.statemachine.durable.cleanup_record import Cleanup, Progress, Unwinding
@@ -39,6 +39,8 @@ def is_due(ctx: ApplyContext, task: Task, cleanup: Cleanup) -> bool:
 def start(ctx: ApplyContext, task: Task, cleanup: Cleanup) -> None:
     """Queue the task for its unwinding, or continue its cleanup if it is not to unwind."""
     txn, number = ctx.txn, step_log.count_records(ctx.txn, task)
+    # The replay probably repeats a crash that has preceded the first step, so one more crash ends it.
+    has_crashed_early = cleanup.reason == Reason.POISON and not step_log.has_steps(txn, task)
     is_skipped = withdrawals.skips_unwinding(txn, task) or _has_only_older_workers(ctx, task)
     if is_skipped or not step_log.append_ending(ctx, task):
         unwinding = Unwinding(int(Progress.SKIPPED if is_skipped else Progress.FAILED))
@@ -48,7 +50,7 @@ def start(ctx: ApplyContext, task: Task, cleanup: Cleanup) -> None:
     unwinding = Unwinding(int(Progress.RUNNING), number, task.attempt, task.attempts_max, task.crashes, task.snoozes)
     cleanup_record.write(txn, task.id, cleanup._replace(unwinding=unwinding))
     txn.put(Table.KEYS, keys.unwinding(task.id), b"")
-    task.attempt = task.crashes = task.snoozes = 0
+    task.attempt, task.crashes, task.snoozes = 0, ctx.settings.crashes_max - 1 if has_crashed_early else 0, 0
     task.attempts_max, task.ended_ms = limits.UNWINDING_ATTEMPTS, cleanup.started_ms
     if task.named is not None:
         task.named.is_resumed = True

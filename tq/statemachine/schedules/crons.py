@@ -67,6 +67,7 @@ from tq.statemachine.commands import (
     Submit,
     Timer,
 )
+from tq.statemachine.durable import step_log
 from tq.statemachine.log_formats import NEXT_RUN_FORMAT, REMOVED_RUNS_FORMAT
 from tq.statemachine.schedules.schedule_spec import ScheduleSpec
 from tq.statemachine.table_scan import scan
@@ -554,7 +555,7 @@ def _yields_to_next_run(txn: ReadTxn, id: bytes) -> bool:
         task is not None
         and has_default_policy(task)
         and history.is_in_backoff(txn, task)
-        and not task.flags & t.HAS_CHECKPOINT_OR_STEPS
+        and not step_log.has_work(txn, task)
         and not overrun_record.find(txn, overrun_record.TASK + id)
     )
 

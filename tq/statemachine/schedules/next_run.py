@@ -46,7 +46,7 @@ def find_run_limit_ms(txn: ReadTxn, manifests: ManifestIndex, task: Task, read_s
 
 def has_made_progress(txn: ReadTxn, task: Task) -> bool:
     """Return whether a running attempt has saved a checkpoint, or has steps and is the first since their progress."""
-    return checkpoint.is_from_attempt(txn, task) or (task.attempt == 1 and step_log.count_records(txn, task) > 0)
+    return checkpoint.is_from_attempt(txn, task) or (task.attempt == 1 and step_log.has_steps(txn, task))
 
 
 def _find_schedule(txn: ReadTxn, spec: Spec) -> crons.Schedule | None:
@@ -81,7 +81,7 @@ def _find_returner(txn: ReadTxn, task: Task) -> Task | None:
     """Return the outermost task that has returned this one, unless any of them has steps to finish or undo."""
     returner: Task | None = None
     for _ in range(NESTING_MAX):
-        if step_log.count_records(txn, task):
+        if step_log.has_steps(txn, task):
             return None
         workflow = records.find_creator(txn, task)
         if workflow is None or not workflow.owner or (owner := read_task(txn, workflow.owner)) is None:

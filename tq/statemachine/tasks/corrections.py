@@ -35,10 +35,9 @@ from tq.model.task_spec import Spec, encode_with, options_of, parse
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
-from tq.statemachine.durable import compensated_children
+from tq.statemachine.durable import compensated_children, step_log
 from tq.statemachine.log_formats import CORRECTIONS_FORMAT
 from tq.statemachine.tasks import start_times
-from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.duplicates import SubmitItem, find_timed_holder
 from tq.statemachine.tasks.stored_specs import replace_spec
 from tq.statemachine.tasks.task import Task
@@ -118,7 +117,7 @@ def _may_correct(ctx: ApplyContext, spec: Spec, task: Task) -> bool:
     assert spec.unique is not None
     return (
         spec.unique_ms is None
-        and not task.flags & t.HAS_CHECKPOINT_OR_STEPS
+        and not step_log.has_work(ctx.txn, task)
         and not _NOT_CORRECTING_HEADERS & dict(spec.headers).keys()
         and history.is_awaiting_retry(ctx, task)
         and find_timed_holder(ctx.txn, spec.unique[0], ctx.time_ms) is None

@@ -6,6 +6,7 @@ task with steps or a checkpoint has done work that it must finish or undo, so th
 
 from tq.model.enums import Reason, State
 from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.durable import step_log
 from tq.statemachine.log_formats import ORDERED_DEBOUNCE_FORMAT
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
@@ -16,7 +17,7 @@ from tq.statemachine.workflows.dependencies import retain_replacement
 
 def on_backoff(ctx: ApplyContext, task: Task) -> None:
     """Replace a task whose backoff has just begun if a newer one is waiting. Otherwise, let the next one replace it."""
-    is_candidate = task.flags & t.HAS_EXTENDED_OPTIONS and not task.flags & t.HAS_CHECKPOINT_OR_STEPS
+    is_candidate = task.flags & t.HAS_EXTENDED_OPTIONS and not step_log.has_work(ctx.txn, task)
     if not is_candidate or ctx.state_format < ORDERED_DEBOUNCE_FORMAT:
         return
     spec = read_spec(ctx, task.id)
