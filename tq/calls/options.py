@@ -62,7 +62,8 @@ class Options(SubmissionOptions, ComputedOptions, total=False):
         priority: An integer from 0 to 255. Higher priorities start first. Defaults to 150.
         retry: A ``Retry`` policy. The built-in default is 20 attempts with exponential backoff.
         timeout: The time limit for one attempt.
-        deadline: The time limit for the whole task, counted from its submission and including all attempts.
+        deadline: The time limit for the whole task, counted from its submission and including all attempts. A wait
+            for the cleanup of an earlier task with its unique key does not count.
         expires_in: How long the task may wait to start before it becomes ``expired``.
         result_ttl: How long the result is kept. The built-in default is one day.
         undo_after: How long a durable task that has used up its attempts can still be retried before its compensations

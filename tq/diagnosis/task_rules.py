@@ -149,7 +149,7 @@ SENTENCES: Final = {
     "completed.as_promise": "completed: {worker} completed this promise",
     "cancelled": "cancelled {progress}",
     "cancelled.replaced": "cancelled: replaced by task {id}, which has the same debounce key",
-    "superseded": "the submission of task {id} cancelled it, because both have the same unique key",
+    "superseded": "the newer task {id} has replaced it, because both have the same unique key",
     "withdrawn": "it was cancelled on its own, so a retry of its workflow or group leaves it",
     "expired": "expired: no worker started it within its `expires_in` time",
     "expired.before_due": "expired: its `expires_in` time, which includes its delay, ended before it was due",

@@ -25,6 +25,11 @@ def validate(model: Model, spec: Spec) -> list[Any] | None:
 
 def cancel_holders(model: Model, spec: Spec) -> None:
     assert spec.unique is not None
+    for task in model.tasks.values():
+        if task.is_failed_holder and task.spec.unique[0] == spec.unique[0]:
+            task.is_failed_holder = False
+            is_visible = task.spec.queue == spec.queue or not _is_hidden(model, spec.queue, task.spec.queue)
+            task.is_withdrawn |= task.spec.type == spec.type and is_visible and not is_compensation(model, task)
     for id in sorted(model.holders(spec.unique[0])):
         if not is_compensation(model, model.tasks[id]):
             model.withdraw(id, limits.CANCEL_GRACE_MS_DEFAULT)

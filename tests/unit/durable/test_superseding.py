@@ -65,8 +65,8 @@ def test_newest_waits_for_the_cleanup_and_every_hook_runs(broker):
     broker.advance(10)
     third = documents.ingest.submit(3)
     assert third.explain().facts["predecessor"] == first.id
-    assert f"the submission of task {UUID(second.id).hex} cancelled it" in first.explain().why
-    assert f"the submission of task {UUID(third.id).hex} cancelled it" in second.explain().why
+    assert f"the newer task {UUID(second.id).hex} has replaced it" in first.explain().why
+    assert f"the newer task {UUID(third.id).hex} has replaced it" in second.explain().why
     assert third.result(timeout=300) == 3
     assert documents.log == ["reserve 1", "close 1", "release 1", "reserve 3", "close 3"]
     assert sorted(documents.cancelled) == [1, 2]
@@ -274,3 +274,37 @@ def test_format_14_is_reported_before_any_effect(monkeypatch):
         paused = parent.submit()
         broker.advance(10)
         assert (paused.status().reason, client.get(holder.id).state) == ("diverged", "pending")
+
+
+@pytest.mark.parametrize("newest", ["completed", "dead", "purged"])
+@pytest.mark.parametrize("is_cleaning_up", [False, True])
+def test_bulk_retry_leaves_a_failed_task_that_a_newer_one_has_replaced(broker, newest, is_cleaning_up):
+    app, saved, failing = App(), [], {1, 2} if newest == "dead" else {1}
+
+    @step(name="save")
+    def save(version: int) -> None:
+        saved.append(version)
+
+    @app.durable_task(name="ingest", unique=lambda version: NEWEST)
+    def ingest(version: int) -> None:
+        if is_cleaning_up and version == 1:
+            try:
+                raise Fatal("down")
+            finally:
+                sleep(100)
+        if version in failing:
+            raise Fatal("down")
+        save(version)
+
+    broker.run(app)
+    old = ingest.options(deadline=50).submit(1)
+    broker.advance(60)
+    new = ingest.submit(2)
+    broker.advance(600)
+    if newest == "purged":
+        broker.client.purge_many([new.id])
+    failing.clear()
+    broker.client.retry_where(state="dead")
+    broker.advance(600)
+    assert (saved, old.status().state) == ([2], "dead")
+    assert UUID(new.id).hex in old.explain().why

@@ -7,6 +7,8 @@ therefore has no effect, and neither has a repeat, which is recognized before it
 A compensation is never cancelled, because the newer task does not undo its step. Neither are its descendants, unless
 their own parent replaces them. The new task waits instead.
 
+Earlier holders that have failed are withdrawn, because a bulk retry would run them after the newer task.
+
 Any other holder's work passes to the new task, which is therefore spared like that holder (``sparing.py``).
 
 The policy belongs to the submission, and the stored task has a plain unique key. Workers of any release can therefore
@@ -98,6 +100,7 @@ def check_submitter(ctx: ApplyContext, raws: Sequence[bytes], submitter: bytes) 
 def cancel_holders(ctx: ApplyContext, spec: Spec) -> list[bytes]:
     """Cancel the holders of a validated task's key, and return their IDs. Call this just before creating the task."""
     assert spec.unique is not None
+    _withdraw_failed(ctx, spec)
     cancelled = []
     for id in stopping_holders.list_holders(ctx.txn, keys.hash_key(spec.unique[0])):
         holder = must_load(ctx, id)
@@ -123,6 +126,18 @@ def cancel_siblings(ctx: ApplyContext, raws: Sequence[bytes], parent_id: bytes) 
             siblings = [id for id in holders if stopping_holders.is_referenced(ctx.txn, parent_id, id)]
             for id in siblings if spec.id in holders and spec.id not in siblings else ():
                 _cancel(ctx, must_load(ctx, id), spec.id)
+
+
+def _withdraw_failed(ctx: ApplyContext, spec: Spec) -> None:
+    assert spec.unique is not None
+    for id in stopping_holders.list_failed(ctx.txn, keys.hash_key(spec.unique[0])):
+        task = must_load(ctx, id)
+        stopping_holders.forget_failure(ctx.txn, task)
+        queue = ctx.queues.name_of(task.queue)
+        is_visible = queue == spec.queue or _is_visible_to_submitters(ctx, spec.queue, queue)
+        is_replaced = is_visible and ctx.types.names[task.type] == spec.type
+        if is_replaced and not stopping_holders.is_compensation(ctx.txn, task):
+            withdrawals.record_outdated(ctx.txn, task, spec.id)
 
 
 def _cancel(ctx: ApplyContext, holder: t.Task, successor: bytes) -> None:

@@ -35,6 +35,12 @@ def record(ctx: ApplyContext, item: Task | Group, *, successor: bytes = b"") -> 
         ctx.txn.put(Table.KEYS, _key(item), successor or find_successor(ctx.txn, item) or b"")
 
 
+def record_outdated(txn: Txn, task: Task, successor: bytes) -> None:
+    """Withdraw a task that had already failed when ``successor`` took its unique key."""
+    if not is_withdrawn(txn, task):
+        txn.put(Table.KEYS, _key(task), successor)
+
+
 def skip_unwinding(txn: Txn, task: Task) -> None:
     """Withdraw a task whose cleanup has not started, and note that the cleanup is to leave its blocks open."""
     txn.put(Table.KEYS, _key(task), _SKIPS_UNWINDING)
@@ -49,7 +55,7 @@ def is_withdrawn(txn: ReadTxn, item: Task | Group) -> bool:
 
 
 def find_successor(txn: ReadTxn, item: Task | Group) -> bytes | None:
-    """Return the ID of the task whose submission has cancelled this one (``superseding.py``), or None."""
+    """Return the ID of the task whose submission has replaced this one (``superseding.py``), or None."""
     row = txn.get(Table.KEYS, _key(item))
     return row if row and row != _SKIPS_UNWINDING else None
 
