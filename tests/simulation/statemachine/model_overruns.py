@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from tests.simulation.statemachine import model_records
 from tests.simulation.statemachine.model_key_limits import keys_of, order_key_of
 from tq.model.enums import CRON_HEADER, Feature, State
 from tq.model.task_spec import UNIQUE_PENDING, Spec
@@ -45,7 +46,8 @@ class Overruns:
         is_in_queue = "concurrency" in model.settings(spec.queue)
         overrun = Overrun(spec, model.named_limits.keep_slots(task), is_in_queue, name if is_run else None)
         has_key = order_key_of(spec) or spec.concurrency_key or overrun.unique_key
-        if has_key or overrun.charges or is_in_queue or is_run:
+        is_durable = any(model_records.asks_for_cleanup(row) for _time, row in task.step_log[:1])
+        if has_key or overrun.charges or is_in_queue or is_run or is_durable:
             self.by_attempt[attempt] = overrun
 
     def end_reported(self, command: OverrunsEnd) -> None:
@@ -59,9 +61,16 @@ class Overruns:
     def end_all(self, session: bytes) -> None:
         for owner, fence in sorted({*self.by_attempt, *self.ended_early}):
             if owner == session:
-                self.end(session, fence)
+                self._release(session, fence)
 
     def end(self, session: bytes, fence: int) -> None:
+        overrun = self.by_attempt.get((session, fence))
+        self._release(session, fence)
+        task = overrun and self.model.tasks.get(overrun.spec.id)
+        if task and task.unwinding and (task.state, task.fence, task.attempt) == (State.SCHEDULED, fence, 0):
+            task.due = task.due if task.successor_wait else min(task.due, self.model.time)
+
+    def _release(self, session: bytes, fence: int) -> None:
         self.ended_early.discard((session, fence))
         overrun, model = self.by_attempt.get((session, fence)), self.model
         if overrun is None:

@@ -64,7 +64,8 @@ class Unwindings:
         if task.limits is not None:
             task.limits.is_resumed = True
         due = cleanup.started + model.cluster_settings.lease_ms
-        if cleanup.may_be_running and due > model.time:
+        has_crashed = cleanup.may_be_running and [what for *_, what in task.history if what != "stale"][-1] == "crashed"
+        if (has_crashed or any(overrun.spec.id == task.id for overrun in model.overruns)) and due > model.time:
             model.to_scheduled(task, due)
         else:
             model.waits.wake(task)

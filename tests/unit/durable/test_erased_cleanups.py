@@ -405,3 +405,20 @@ def test_timeout_does_not_keep_a_newer_submission_from_replacing_the_arguments(b
     order.submit(1)
     broker.advance(600)
     assert amounts == [-1, 1]
+
+
+@pytest.mark.parametrize("limit", ["deadline", "timeout"])
+def test_time_limit_ends_a_scheduled_run_before_the_next_one(broker, limit):
+    shop = Shop()
+
+    @shop.app.cron("* * * * *")
+    @shop.app.durable_task(name="poll", **{limit: 50})
+    async def poll() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await shop.arefund()
+
+    broker.run(shop.app)
+    broker.advance(60 * 4 - 1)
+    assert shop.log == ["refund"] * 3

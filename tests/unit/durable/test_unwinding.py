@@ -586,10 +586,14 @@ def test_children_stop_first_and_compensations_run_last(broker):
     assert sorted(shop.log[4:]) == ["lockchild", "next"]
 
 
-def test_cut_off_attempt_is_unwound_one_lease_later(broker):
+@pytest.mark.parametrize("stop_s", [10, DAY])
+def test_cut_off_attempt_is_unwound_when_it_has_stopped_or_one_lease_later(broker, stop_s):
     @step(name="slow")
     async def hang() -> None:
-        await asyncio.sleep(DAY)
+        try:
+            await asyncio.sleep(DAY)
+        finally:
+            await asyncio.sleep(stop_s)
 
     async def body(shop):
         async with shop.alocked():
@@ -597,7 +601,7 @@ def test_cut_off_attempt_is_unwound_one_lease_later(broker):
 
     shop, handle = start(broker, body)
     handle.cancel(grace=0)
-    broker.advance(limits.LEASE_MS_DEFAULT / 1000 - 1)
+    broker.advance(min(stop_s, limits.LEASE_MS_DEFAULT / 1000) - 1)
     assert (handle.status().cancelling, handle.status().ended_at, shop.log) == (True, None, ["lock"])
     broker.advance(2)
     assert (handle.status().state, shop.log) == ("cancelled", ["lock", "unlock"])

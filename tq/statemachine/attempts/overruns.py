@@ -3,7 +3,8 @@
 A timeout, a deadline and the end of a cancellation's grace period end an attempt on time, but a worker cannot stop a
 thread that is blocked in a call. The task changes its state as usual, and an *overrun* takes over everything that keeps
 other work from running alongside the attempt: its order key, its unique key, its schedule, and its slots of all
-concurrency limits. The task's own retry waits like any other task. An attempt without any of these has no overrun.
+concurrency limits. The task's own retry waits like any other task. The task's unwinding waits too, for up to one lease.
+An attempt without any of these has no overrun.
 
 An overrun ends when its worker reports that the handler has ended, when heartbeats no longer list it
 (``broker/leader/overrun_watch.py``), or with its session. It can outlive its task.
@@ -17,15 +18,16 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import overrun_record as record
 from tq.statemachine.attempts.overrun_record import Overrun
 from tq.statemachine.commands import OverrunsEnd
+from tq.statemachine.durable import cleanup_record
 from tq.statemachine.limits import charges, key_limits
 from tq.statemachine.limits.definitions import limit_id
 from tq.statemachine.limits.limit_index import Charge
-from tq.statemachine.log_formats import OVERRUNS_FORMAT
+from tq.statemachine.log_formats import OVERRUNS_FORMAT, UNWINDING_FORMAT
 from tq.statemachine.schedules import crons
 from tq.statemachine.tasks import stopping_holders
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import NO_LIMIT, Task
-from tq.statemachine.tasks.transitions import load, read_spec, wake_successors
+from tq.statemachine.tasks.transitions import load, read_spec, reschedule, wake_successors
 from tq.store import keys
 from tq.store.txn import ReadTxn
 
@@ -63,7 +65,7 @@ def begin(ctx: ApplyContext, task: Task) -> None:
         if schedule is not None and schedule.plan.overlap != "allow" and task.id in schedule.last_ids:
             resources.append(record.schedule_runs(task.type, name))
             overrun = overrun._replace(schedule=name, skipped_runs=schedule.skipped)
-    if resources:
+    if resources or (ctx.state_format >= UNWINDING_FORMAT and cleanup_record.is_requested(ctx.txn, task)):
         record.write(ctx.txn, overrun._replace(resources=(record.TASK + task.id, *dict.fromkeys(resources))))
 
 
@@ -81,8 +83,14 @@ def end_reported(ctx: ApplyContext, command: OverrunsEnd) -> None:
 
 def end(ctx: ApplyContext, session: bytes, fence: int) -> None:
     """End an attempt's overrun, if it has one."""
-    if (overrun := record.read(ctx.txn, session, fence)) is not None:
-        _release(ctx, overrun)
+    if (overrun := record.read(ctx.txn, session, fence)) is None:
+        return
+    _release(ctx, overrun)
+    task = load(ctx, overrun.id)
+    if task is None or not task.is_unwinding or task.is_awaiting_predecessor:
+        return
+    if (task.state, task.fence, task.attempt) == (State.SCHEDULED, fence, 0) and task.due_ms > ctx.time_ms:
+        reschedule(ctx, task, ctx.time_ms)  # Its unwinding was waiting for this handler.
 
 
 def end_all(ctx: ApplyContext, session: bytes) -> None:

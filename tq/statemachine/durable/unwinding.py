@@ -12,6 +12,7 @@ from tq import limits
 from tq.model import step_record
 from tq.model.enums import Feature, Reason
 from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.attempts import history, overrun_record
 from tq.statemachine.durable import cleanup_record, step_log
 from tq.statemachine.durable.cleanup_record import Cleanup, Progress, Unwinding
 from tq.statemachine.log_formats import UNWINDING_FORMAT
@@ -22,6 +23,7 @@ from tq.statemachine.workflows import inputs
 from tq.statemachine.workflows.dependencies import resume
 from tq.store import keys
 from tq.store.tables import Table
+from tq.store.txn import ReadTxn
 
 
 def is_due(ctx: ApplyContext, task: Task, cleanup: Cleanup) -> bool:
@@ -54,12 +56,18 @@ def start(ctx: ApplyContext, task: Task, cleanup: Cleanup) -> None:
     task.attempts_max, task.ended_ms = limits.UNWINDING_ATTEMPTS, cleanup.started_ms
     if task.named is not None:
         task.named.is_resumed = True
-    # A step that the worker is still running must not overtake its own cleanup.
-    due_ms = cleanup.started_ms + ctx.settings.lease_ms if cleanup.may_be_running else 0
+    due_ms = cleanup.started_ms + ctx.settings.lease_ms if _may_be_running(txn, task, cleanup) else 0
     if due_ms > ctx.time_ms:
         to_scheduled(ctx, task, Event.DEPENDENCY, due_ms)
     else:
         resume(ctx, task)
+
+
+def _may_be_running(txn: ReadTxn, task: Task, cleanup: Cleanup) -> bool:
+    """Return whether a worker may still be running a step, which its own cleanup must not overtake."""
+    if overrun_record.find(txn, overrun_record.TASK + task.id) is not None:
+        return True
+    return cleanup.may_be_running and history.read_last_end(txn, task)[0] == history.CRASHED
 
 
 def _has_only_older_workers(ctx: ApplyContext, task: Task) -> bool:

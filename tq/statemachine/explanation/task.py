@@ -302,7 +302,7 @@ def _check_outlook(inquiry: Inquiry, task: Task) -> _Clauses:
     if workers is not None and needs_worker_later(task) and workers.lack_type(queue, type_, inquiry.scope):
         facts["has_worker"] = False
         yield clause("no_worker", type=type_, queue=queue)
-    if other := inquiry.visible_id(find_other_key_holder(inquiry.txn, task)):
+    if not task.is_stopping and (other := inquiry.visible_id(find_other_key_holder(inquiry.txn, task))):
         yield clause("shared_key", id=other)
 
 

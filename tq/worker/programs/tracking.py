@@ -24,6 +24,7 @@ from tq.worker.programs.attempt_programs import AttemptPrograms, Program, stop_u
 from tq.worker.programs.witness_client import WitnessClient
 
 ENV_POSITION: Final = 10  # Among the arguments of `Popen`.
+ARGUMENT_BYTES_MAX: Final = 128 * 1024  # The limit of Linux for one argument of a program.
 _JOB: Final[ContextVar[tuple[AttemptContext, bool] | None]] = ContextVar("tq_job", default=None)
 """The attempt that has submitted the running job of a thread pool, and whether it had already been stopped."""
 
@@ -156,10 +157,12 @@ class _Tracker:
         def system(command: Any) -> int:
             if (programs := self._prepare_start()) is None:
                 return original(command)
-            quoted, program = shlex.quote(os.fsdecode(command)), programs.begin()
+            text, program = os.fsdecode(command), programs.begin()
             # The system reports only the environment with which a program has started, so the shell replaces itself.
             export = shlex.join(["export", f"{marks.VARIABLE}={program.mark}"])
-            status = original(f"{export}; exec /bin/sh -c {quoted} sh")
+            script = f"{export}; exec /bin/sh -c {shlex.quote(text)} sh"
+            # Quoting can make a command too long. Only the shell's children then have the mark.
+            status = original(script if len(os.fsencode(script)) < ARGUMENT_BYTES_MAX else f"{export}; {text}")
             programs.on_exited(program, status)
             return status
 
