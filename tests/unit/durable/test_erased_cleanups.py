@@ -422,3 +422,11 @@ def test_time_limit_ends_a_scheduled_run_before_the_next_one(broker, limit):
     broker.run(shop.app)
     broker.advance(60 * 4 - 1)
     assert shop.log == ["refund"] * 3
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+def test_dead_task_with_a_failed_block_counts_as_a_failed_cleanup(broker, is_down):
+    shop = Shop()
+    shop.is_down = is_down
+    shop.start(broker, lambda: in_finally(lambda: sleep(DAY), shop.refund), deadline=10)
+    assert [(group.dead, group.compensations) for group in broker.client.failures()] == [(1, is_down)]

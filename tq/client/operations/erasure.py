@@ -42,8 +42,8 @@ _HARMLESS_REASONS: Final = frozenset(reason.name.lower() for reason in NO_FAILUR
 
 ADVICE: Final = {
     "hidden": "The owner has tasks or schedules outside this API key's queues. Use a key for all of its queues.",
-    "failed_cleanup": "A cleanup has failed. Fix the cause that `tq explain ID` shows and run `tq retry ID`, or do its "
-    "work yourself and run `tq purge ID`.",
+    "failed_cleanup": "A cleanup has failed. Follow the advice of `tq explain ID`. If you do the cleanup's work "
+    "yourself, run `tq purge ID`.",
     "shared": "Another owner shares this task. When it has finished and its result was read, run `tq purge ID`.",
     "unfinished": "The task or its cleanup has not finished. `tq explain ID` shows what it is waiting for.",
     "outbox": "The task is still in the outbox, and would run later. Commit its transaction, and run a relay, such "

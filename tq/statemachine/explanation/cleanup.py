@@ -103,6 +103,18 @@ def is_cleanup_complete(txn: ReadTxn, task: Task) -> bool:
     return all(found.status == "complete" for item in tasks for found in search.inspect(item)) and not search.is_partial
 
 
+def has_open_blocks(txn: ReadTxn, task: Task) -> bool:
+    """Return whether an unsuccessful task has left a cleanup block unfinished, and no unwinding will finish it."""
+    cleanup, header = cleanup_record.read(txn, task.id), step_log.read_header(txn, task)
+    unwinding = None if cleanup is None else cleanup.unwinding
+    if unwinding is not None and unwinding.progress == Progress.FAILED:
+        return True
+    count = 0 if header.has_successor else (unwinding and unwinding.ending_number) or header.record_count
+    rows = [txn.get(Table.HISTORY, keys.step_log_row(task.id, number)) or b"" for number in range(count)[-2:]]
+    records = [row[step_log.TIME_BYTES :] for row in rows]
+    return records[-1:] == [ABORTED_CLEANUP_ROW] or records == [ABORTED_CLEANUP_ROW, SETTLED_ROW]
+
+
 def check_support(txn: ReadTxn, task: Task) -> Clause | None:
     """Return a clause for a task that finished before the cluster supported its ``wait_for_cleanup``."""
     if task.state is State.COMPLETED or not cleanup_record.is_requested(txn, task):
@@ -151,10 +163,7 @@ class _Search:
         header = step_log.read_header(self._txn, task)
         if task.is_cleaning_up:
             yield self._follow(task.id)
-        cleanup = cleanup_record.read(self._txn, task.id) if header.is_durable else None
-        unwinding = None if cleanup is None else cleanup.unwinding
-        has_failed = unwinding is not None and unwinding.progress == Progress.FAILED
-        if has_failed or (not header.has_successor and self._has_aborted_cleanup(task, unwinding)):
+        if has_open_blocks(self._txn, task):
             yield _Finding("failed", task.id, clause("cleanup.not_unwound"), is_unwinding=True)
         if header.undo_ms:
             yield _Finding("stuck" if header.is_undone else "scheduled", task.id, clause("cleanup.not_compensated"))
@@ -171,13 +180,6 @@ class _Search:
                 yield self._follow(id)
                 return  # The remaining compensations come after this one.
             yield _Finding("failed", id, clause("cleanup.ended", state=state.name.lower()))
-
-    def _has_aborted_cleanup(self, task: Task, unwinding: Unwinding | None) -> bool:
-        """Return whether the task's last run has left a cleanup block unfinished, and no unwinding can finish it."""
-        count = (unwinding and unwinding.ending_number) or step_log.count_records(self._txn, task)
-        rows = [self._txn.get(Table.HISTORY, keys.step_log_row(task.id, number)) or b"" for number in range(count)[-2:]]
-        records = [row[step_log.TIME_BYTES :] for row in rows]
-        return records[-1:] == [ABORTED_CLEANUP_ROW] or records == [ABORTED_CLEANUP_ROW, SETTLED_ROW]
 
     def _follow(self, id: bytes) -> _Finding:
         """Follow the waits of an unfinished item to the task that must make progress next."""

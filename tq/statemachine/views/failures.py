@@ -37,7 +37,7 @@ from tq.statemachine.apply_context import ReadContext
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import awaited_children, compensated_children, step_log, suspension_record
-from tq.statemachine.explanation.cleanup import is_cleanup_complete
+from tq.statemachine.explanation.cleanup import has_open_blocks, is_cleanup_complete
 from tq.statemachine.limits import overtaking
 from tq.statemachine.log_formats import FORMAT
 from tq.statemachine.queues.interning import find_name
@@ -95,8 +95,9 @@ class FailureGroup:
     failures in each interval of STEP_MS. ``differing`` counts the tasks with another message than the latest one,
     and ``other_message`` is one of their messages. ``held_keys`` counts the tasks that a retry would make a second
     holder of their unique key. ``handled`` and ``handled_steps`` are the parts of ``dead`` and ``steps`` that need no
-    operator. ``compensations`` and ``latest_runs`` count the dead tasks that are compensations, or the most recently
-    finished runs of their schedules. ``rolled_back`` counts the rollbacks, which are part of ``handled``.
+    operator. ``compensations`` counts the dead tasks that are compensations or have left a cleanup block unfinished,
+    and ``latest_runs`` those that are the most recently finished runs of their schedules. ``rolled_back`` counts the
+    rollbacks, which are part of ``handled``.
     """
 
     queue: str
@@ -135,7 +136,7 @@ class FailureGroup:
             self.compensated += failure.is_compensated
             self.handled += failure.is_handled
             self.rolled_back += failure.is_rolled_back
-            self.compensations += failure.is_compensation
+            self.compensations += failure.is_failed_cleanup
             if failure.is_overtaken and not failure.is_compensated:
                 self.overtaken += 1
             elif failure.unique_hash and not failure.is_compensated:
@@ -187,7 +188,7 @@ class Failure:
     unique_hash: bytes = b""  # Set for a dead task with a key that it holds while it runs.
     is_key_held: bool = False
     is_overtaken: bool | None = None  # None unless the task is dead and can be overtaken, or has awaited such a task.
-    is_compensation: bool = False
+    is_failed_cleanup: bool = False
     schedule: str = ""  # The name of the schedule that has submitted a dead task.
     ended_ms: int = 0
 
@@ -340,7 +341,7 @@ def _read_failure(
         unique_hash=unique_hash,
         is_key_held=bool(unique_hash) and is_key_held(txn, unique_hash),
         is_overtaken=is_overtaken,
-        is_compensation=STEP_HEADER in headers,
+        is_failed_cleanup=STEP_HEADER in headers or (is_dead and steps.record_count > 0 and has_open_blocks(txn, task)),
         schedule=headers.get(CRON_HEADER, ""),
         ended_ms=task.ended_ms if is_dead else 0,
     )
