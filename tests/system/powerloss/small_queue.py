@@ -84,6 +84,8 @@ def check_recovery(accepted: int) -> None:
         until(lambda: not any(queue.running for queue in app.client.queues()))
         for state in ("scheduled", "pending"):
             app.client.cancel_where(state=state)
+        # A durable task that has started needs a worker to unwind, or else `tq cancel --skip-cleanup`.
+        until(lambda: not app.client._skip_cleanups([task.id for task in app.client.list_all(state="live")]))
         assert sum(app.client.purge_where(state=state).done for state in ("cancelled", "completed")) == accepted
     remove(FILLER)
     with app.embedded(QUEUE):
