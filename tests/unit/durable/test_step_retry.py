@@ -3,14 +3,19 @@
 import asyncio
 import threading
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import anyio
 import pytest
 
 from tq import App, Fatal, Retry, TaskFailed, current, step
+from tq.attempt.interrupt import interrupt
+from tq.durable.operations import step_tries
 from tq.errors import InvalidRequest
 from tq.testing import memory_broker
+from tq.util.interrupt_safe import Event
+from tq.verdicts import Stopped
 
 pytestmark = pytest.mark.usefixtures("unchecked_histories")  # The plain tasks stand for those of earlier releases.
 
@@ -246,6 +251,29 @@ def test_timeout_abandons_a_blocked_thread() -> None:
     unblock.set()
     assert exited.wait(60)
     assert not continued
+
+
+@pytest.mark.parametrize(("timeout_ms", "blocked_s", "has_waited"), [(2, 0.1, True), (1, 60, False)])
+def test_interrupted_caller_waits_for_the_step_until_its_timeout(
+    timeout_ms: int, blocked_s: float, has_waited: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    caller, is_interrupted, has_returned, has_ended = threading.get_ident(), Event(), Event(), Event()
+    monkeypatch.setattr(step_tries, "RealClock", lambda: SimpleNamespace(monotonic_ms=is_interrupted.is_set))
+
+    def request() -> None:
+        try:
+            interrupt(caller)
+            while not has_returned.wait(0.001):
+                pass
+        except Stopped:
+            is_interrupted.set()
+            has_returned.wait(blocked_s)
+            has_ended.set()
+
+    with pytest.raises(Stopped):
+        step_tries.call_with_timeout(request, "request", timeout_ms, lambda: 0)
+    assert has_ended.is_set() == has_waited
+    has_returned.set()
 
 
 @pytest.mark.parametrize("options", [{"retry": 3}, {"retry": Retry(max_attempts=0)}, {"timeout": 0}, {"timeout": "1"}])

@@ -237,15 +237,27 @@ def call_with_timeout(function: Callable[[], Any], name: str, timeout_ms: int, n
 
     The wait for the thread is limited in real time. The call's duration is also measured with ``now_ms``, the worker's
     clock, which is virtual under ``tq.testing``. Exceeding the limit on either clock is a timeout.
+
+    An interrupt of the caller is passed on to the thread, and is raised only when the thread has ended or timed out.
+    The task's cleanup or its successor could otherwise overtake a request that the step is still making.
     """
     for hooks in list_hooks():
         function = hooks.wrap_for_thread(function, is_step=True)
     thread, clock = _StepThread(function, now_ms), RealClock()
     deadline_ms = clock.monotonic_ms() + timeout_ms
+
+    def wait() -> None:
+        while thread.is_alive() and (left_ms := deadline_ms - clock.monotonic_ms()) > 0:
+            if thread.finished.wait(min(left_ms / 1000, POLL_S)):
+                return
+
     try:
         thread.start()
-        while not thread.finished.is_set() and (left_ms := deadline_ms - clock.monotonic_ms()) > 0:
-            thread.finished.wait(min(left_ms / 1000, POLL_S))
+        wait()
+    except Stopped:
+        thread.abandon()
+        wait()
+        raise
     finally:
         if is_abandoned := thread.abandon():
             track_abandoned_thread(thread)
@@ -288,6 +300,7 @@ class _StepThread(threading.Thread):
         # Otherwise the thread could exit first, and a new thread with the same ID could receive the interrupt.
         self._exit_lock = new_lock()
         self._has_returned = False
+        self._is_abandoned = False
         self._clean_up: Callable[[], None] | None = None  # Set if the thread was interrupted.
 
     def run(self) -> None:
@@ -297,7 +310,8 @@ class _StepThread(threading.Thread):
         second ``_finish`` always completes.
         """
         with suppress(Stopped):
-            self._call()
+            if not self._is_abandoned:
+                self._call()
             self._finish()
             return
         self._finish()
@@ -329,12 +343,13 @@ class _StepThread(threading.Thread):
         """Interrupt the function unless it has returned, and return whether it was unfinished.
 
         The thread is listed in ``_abandoned`` until it exits, which limits the number of blocked threads. A thread that
-        never started has no ``ident`` and needs no interrupt.
+        has not started yet has no ``ident`` and needs no interrupt, because it will not call the function.
         """
         with self._exit_lock:
             if self._has_returned:
                 return False
-            if self.ident is not None:
+            was_abandoned, self._is_abandoned = self._is_abandoned, True
+            if self.ident is not None and not was_abandoned:
                 _abandoned.add(self)
                 self._clean_up = release_leaked_locks
                 self.last_frames = list(frames_from(thread_frame(self.ident)))
