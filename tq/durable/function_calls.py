@@ -7,6 +7,7 @@ Most runs call it once. These make further calls, which neither middleware nor t
   results have not all been reused, until every record is matched. Changed code could otherwise repeat such a step.
 - **Rehearsals** show whether a call belongs to a ``finally`` or ``with`` block (``replay/blocks.py``).
 - A call is repeated if it has loaded the class of an error that it has already received as a ``RemoteError``.
+- An unwinding task repeats a call that has ended with an error which an interrupted attempt was about to retry.
 """
 
 import sys
@@ -24,6 +25,7 @@ from tq.durable.operations.pauses import pause_instead_of_failing
 from tq.durable.replay.blocks import REHEARSALS_MAX, Blocks, Findings
 from tq.durable.replay.branches import enter_function
 from tq.durable.replay.sequencer import CHECK
+from tq.durable.replay.step_errors import is_failure
 from tq.durable.replay.step_log import StepLog
 from tq.durable.replay.warnings import warn_vanished_error
 from tq.durable.retries import may_resume
@@ -167,9 +169,9 @@ class _Run:
             was_cancelled = log.unwinding is not None and log.unwinding.is_cancelled
 
         await supervisor.run(run, self._variables.copy())
-        if not isinstance(ending.error, Exception) and supervisor.branch_errors:
+        if not is_failure(ending.error) and supervisor.branch_errors:
             ending.error, was_cancelled = supervisor.branch_errors[0], True
-        if ending.error is not None and not any(isinstance(part, Exception) for part in parts_of(ending.error)):
+        if ending.error is not None and not any(map(is_failure, parts_of(ending.error))):
             # The cancellation was meant for the function, and not for the attempt.
             ending.cancellation, ending.error = ending.error, Stopped()
         log.check_end(ending.error)
@@ -215,17 +217,21 @@ class _Run:
             return True
         is_interrupted = context.cancelled or context.verdict is not None or log.writer.failure is not None
         if is_interrupted or not _is_own(ending.error):
-            if ending.error is None or isinstance(ending.error, Exception):
+            if ending.error is None or is_failure(ending.error):
                 ending.error = Stopped()
             log.dismiss()
             return True
         if log.is_rehearsal and self._has_failed(log, ending):
-            assert isinstance(ending.error, Exception)
+            assert ending.error is not None
             log.is_rehearsal = log.is_dry_run = log.is_dismissed = False
             if self._has_replayed:  # An error outside the steps has cancelled other branches earlier than before.
                 log.sequencer.matcher.unmatched.clear()
             log.check_end(ending.error)
-            pause_instead_of_failing(context, ending.error, self._give_up_on)
+            if _withdraw_earlier_errors(log, ending.error):
+                _abandon(log)
+                return False
+            if isinstance(ending.error, Exception):
+                pause_instead_of_failing(context, ending.error, self._give_up_on)
             if may_resume(context, log.errors.original_of(ending.error)):
                 return True
             log.is_rehearsal = log.is_dry_run = True
@@ -285,7 +291,7 @@ class _Run:
                     has_failed = self._has_failed(log, ending)
                 finally:
                     _abandon(log)
-                if has_failed and not self._may_resume(log.errors.original_of(cast("Exception", ending.error))):
+                if has_failed and not self._may_resume(log.errors.original_of(cast("BaseException", ending.error))):
                     has_failed = False
                     findings.give_up()
         except BaseException:
@@ -312,14 +318,16 @@ class _Run:
 def _end_unwinding(log: StepLog, ending: _Ending, *, is_from_cleanup: bool) -> None:
     """Note that the task has unwound, unless its cleanup has failed or this call of the function does not count."""
     assert log.unwinding is not None
-    is_error = ending.error is not None and any(isinstance(part, Exception) for part in parts_of(ending.error))
+    is_error = ending.error is not None and any(map(is_failure, parts_of(ending.error)))
     was_called = log.context.codec is not None
     is_stopped = log.is_stopping or log.context.cancelled or log.writer.failure is not None
     if is_stopped or log.is_rehearsal or log.sequencer.is_verifying_code or not was_called:
         return
     if is_error and (is_from_cleanup or log.unwinding.has_failed):
         if isinstance(ending.error, BaseExceptionGroup):
-            ending.error = ending.error.subgroup(Exception)
+            ending.error = ending.error.subgroup((Exception, SystemExit))
+        return
+    if ending.error is not None and _withdraw_earlier_errors(log, ending.error):
         return
     error = log.unwinding.find_swallowed_error() or log.unwinding.find_aborted_error(
         ending.cancellation or ending.error
@@ -331,9 +339,30 @@ def _end_unwinding(log: StepLog, ending: _Ending, *, is_from_cleanup: bool) -> N
     log.has_unwound, ending.error = True, Stopped()
 
 
+def _withdraw_earlier_errors(log: StepLog, error: BaseException) -> bool:
+    """Finish the failure of the attempt that the task's ending has interrupted. Return whether there was one.
+
+    That attempt has stored a step's error, but not that the step is to be retried. The step may be cleanup, so the
+    function is called again without the error.
+    """
+    unwinding = log.unwinding
+    if unwinding is None or unwinding.is_cancelled or unwinding.has_failed or log.is_dry_run or log.is_stopping:
+        return False
+    context = cast("DurableContext", log.context)
+    if not (log.errors.unhandled_keys and log.errors.is_from_pending_step(error) and may_resume(context, error)):
+        return False
+    log.record_failed_attempt(is_last=False)
+    log.dismiss()
+    if log.blocks is not None:
+        log.blocks.findings.undecided.clear()
+    return True
+
+
 def _is_own(error: BaseException | None) -> bool:
     """Return whether the function or tq has raised the error, and not something that stops the whole attempt."""
-    return error is None or all(isinstance(part, Exception | Stopped | ContinueAsNew) for part in parts_of(error))
+    return error is None or all(
+        is_failure(part) or isinstance(part, Stopped | ContinueAsNew) for part in parts_of(error)
+    )
 
 
 def _abandon(log: StepLog) -> None:

@@ -132,6 +132,7 @@ def will_retry(context: DurableContext, error: BaseException) -> bool:
             return backoff is None or backoff_ms < backoff.ms_until(backoff.deadline)
     if not (is_in_durable_function() and log.is_durable):
         return _decide(context, error)
+    log.release_progress(error)
     return _recall_or_decide(context, log, error)
 
 

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from tests.unit.durable.locking_shop import ALWAYS, HOUR, Declined, Shop, fail
-from tq import Fatal, Retry, Snooze, TaskFailed, sleep, step
+from tq import Fatal, Retry, Snooze, TaskFailed, current, sleep, step
 from tq.testing import crash_at_each_step, memory_broker
 
 
@@ -60,6 +60,13 @@ async def gather_returns_the_error(shop):
     for result in await asyncio.gather(async_with(shop), other(), return_exceptions=True):
         if isinstance(result, Exception):
             raise result
+
+
+def translated_outside(shop):
+    try:
+        with_block(shop)
+    except Exception:
+        raise OSError("the provider is down") from None
 
 
 def unrelated_handler(shop):
@@ -120,6 +127,7 @@ SPELLINGS = [
         exit_stack,
         translated_error,
         wrapped_without_cause,
+        translated_outside,
         unrelated_handler,
         step_in_thread,
         generator,
@@ -151,6 +159,48 @@ def test_snooze_leaves_the_block_open(body):
     fail(shop, "collect", lambda: Snooze(60), 2)
     assert shop.run(body).state == "completed"
     assert shop.log == ["lock", "collect", "collect", "collect", "unlock"]
+
+
+def nested_group():
+    return ExceptionGroup("outer", [ExceptionGroup("inner", [ConnectionError()]), KeyError()])
+
+
+@pytest.mark.parametrize("body", [with_block, translated_outside, async_with, trio_nursery])
+@pytest.mark.parametrize("error", [nested_group, SystemExit])
+def test_block_stays_open_for_a_group_or_an_exit(body, error):
+    shop = shop_for(body)
+    fail(shop, "collect", error, 2)
+    assert shop.run(body).state == "completed"
+    assert shop.log == ["lock", "collect", "collect", "collect", "unlock"]
+
+
+def test_block_stays_open_for_an_exit_outside_the_steps():
+    def body(shop):
+        with shop.locked():
+            if current().attempt == 1:
+                sys.exit(1)
+
+    shop = Shop()
+    assert (shop.run(body).state, shop.log) == ("completed", ["lock", "unlock"])
+
+
+def cleanup_checks_its_result(shop):
+    with suppress(Declined):
+        try:
+            shop.collect()
+        finally:
+            if not shop.unlock():
+                raise OSError("still locked")
+
+
+def handler_uses_the_result(shop):
+    try:
+        try:
+            shop.collect()
+        finally:
+            result = shop.unlock()
+    except Declined:
+        result.clear()
 
 
 def handled(shop):
@@ -227,6 +277,8 @@ async def handled_in_branch(shop):
     ("body", "state", "log"),
     [
         (handled, "completed", "lock collect unlock mail"),
+        (cleanup_checks_its_result, "completed", "collect unlock"),
+        (handler_uses_the_result, "completed", "collect unlock"),
         (unrelated_handler, "completed", "lock collect unlock mail"),
         (handled_inside, "completed", "lock collect mail unlock"),
         (reraised, "dead", "lock collect mail unlock"),
@@ -325,6 +377,103 @@ def test_cleanup_that_fails_in_the_last_attempt_is_retried():
     fail(shop, "unlock2", ConnectionError, 1)
     assert shop.run(body, retry=Retry(max_attempts=2)).state == "dead"
     assert shop.log == ["lock1", "lock2", "collect", "collect", "unlock2", "unlock2", "unlock1"]
+
+
+def fall_back(shop):
+    try:
+        shop.collect()
+    except ConnectionError:
+        shop.unlock()
+
+
+def step_after_fallback(shop):
+    fall_back(shop)
+    shop.mail()
+
+
+def step_after_cleanup(shop):
+    with suppress(ConnectionError), shop.locked():
+        shop.collect()
+    shop.mail()
+
+
+def code_after_fallback(shop):
+    fall_back(shop)
+    shop.check("mail")
+
+
+def question_after_fallback(shop):
+    fall_back(shop)
+    try:
+        shop.check("mail")
+    except OSError as error:
+        if current().will_retry(error):
+            raise
+
+
+async def step_after_fallback_in_branch(shop):
+    async def branch():
+        try:
+            await shop.acollect()
+        except ConnectionError:
+            await shop.aunlock()
+
+    await asyncio.gather(branch())
+    await shop.amail()
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        step_after_fallback,
+        step_after_cleanup,
+        code_after_fallback,
+        question_after_fallback,
+        step_after_fallback_in_branch,
+    ],
+)
+def test_recovery_in_the_last_attempt_is_progress(body):
+    shop = Shop()
+    fail(shop, "collect", ConnectionError, ALWAYS)
+    fail(shop, "mail", OSError, 2)
+    assert shop.run(body, retry=Retry(max_attempts=3)).state == "completed"
+    assert (shop.failures["mail"], shop.log.count("unlock")) == ([], 1)
+
+
+@pytest.mark.parametrize("body", [with_block, translated_outside, exit_stack, gather, task_group, trio_nursery])
+def test_cleanup_in_the_last_attempt_is_not_progress(body):
+    shop = shop_for(body)
+    fail(shop, "collect", ConnectionError, ALWAYS)
+    with memory_broker() as broker:
+        task = shop.declare(body, retry=Retry(max_attempts=2, backoff_base=HOUR, jitter=0))
+        broker.run(shop.app)
+        handle = task.submit()
+        broker.advance(HOUR + 60)
+        assert (handle.status().state, shop.log[-1]) == ("dead", "unlock")
+
+
+async def declined_sibling(shop):
+    async def wait():
+        async with shop.alocked("2"):
+            await sleep(HOUR)
+
+    async def pay():
+        await sleep(1)
+        await shop.acollect()
+
+    async with shop.alocked("1"), anyio.create_task_group() as branches:
+        branches.start_soon(wait)
+        branches.start_soon(pay)
+
+
+@pytest.mark.parametrize("runtime", ["asyncio", "trio"])
+@pytest.mark.parametrize(("error", "tries"), [(lambda: Fatal("no"), 1), (ConnectionError, 3)], ids=["fatal", "last"])
+def test_cleanup_of_a_cancelled_branch_is_retried_after_a_final_error(runtime, error, tries):
+    shop = Shop(runtime)
+    fail(shop, "collect", error, ALWAYS)
+    fail(shop, "unlock2", OSError, 2)
+    assert shop.run(declined_sibling, retry=Retry(max_attempts=3)).state == "dead"
+    assert shop.log == ["lock1", "lock2", *["collect"] * tries, *["unlock2"] * 3, "unlock1"]
 
 
 @pytest.mark.parametrize("is_async", [False, True], ids=["def", "async"])

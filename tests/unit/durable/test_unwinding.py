@@ -10,7 +10,7 @@ import trio
 
 from tests.unit.cli.fake import run
 from tests.unit.durable.locking_shop import ALWAYS, HOUR, Shop, fail
-from tq import App, Fatal, InvalidState, Retry, WaitTimeout, current, limits, sleep, step
+from tq import App, Fatal, InvalidState, Retry, Snooze, WaitTimeout, current, limits, sleep, step
 from tq.testing import cluster, memory_broker
 
 DAY = 24 * HOUR
@@ -529,6 +529,63 @@ def test_cleanup_that_is_being_retried_finishes_first(broker, branches, join):
     shop.log.clear()
     assert handle.cancel(wait=HOUR) == "cancelled"
     assert sorted(shop.log) == sorted(f"unlock{item}" for item in range(branches))
+    assert {len(ids) for ids in shop.ids.values()} == {1}
+
+
+async def slow_replay(shop):
+    await asyncio.sleep(1)  # The first rehearsal is still here when the task ends.
+    async with shop.alocked("1"), shop.alocked("2"):
+        await shop.acollect()
+
+
+async def slow_exit(shop):
+    try:
+        async with shop.alocked("2"):
+            await shop.acollect()
+    finally:
+        if not shop.log.count("exit"):
+            shop.log.append("exit")
+            await asyncio.sleep(DAY)
+
+
+async def slow_replay_of_gather(shop):
+    await asyncio.sleep(1)
+    async with shop.alocked("1"):
+        try:
+            await shop.acollect()
+        finally:
+            await asyncio.gather(shop.aunlock("2"))
+
+
+@pytest.mark.parametrize("ending", ["cancellation", "deadline", "crash"])
+@pytest.mark.parametrize(
+    ("body", "failing", "error", "log"),
+    [
+        (slow_replay, "unlock2", ConnectionError, "unlock2 unlock2 unlock2 unlock1"),
+        (slow_replay, "unlock2", SystemExit, "unlock2 unlock2 unlock2 unlock1"),
+        (slow_replay, "collect", ConnectionError, "unlock2 unlock1"),
+        (slow_replay, "collect", lambda: Snooze(DAY), "unlock2 unlock1"),
+        (slow_replay_of_gather, "unlock2", ConnectionError, "unlock2 unlock2 unlock2 unlock1"),
+        (slow_exit, "unlock2", ConnectionError, "unlock2 unlock2 unlock2"),
+    ],
+)
+def test_ending_that_interrupts_a_failing_attempt_loses_no_cleanup(broker, ending, body, failing, error, log):
+    shop = Shop()
+    fail(shop, failing, error, 3)
+    task = shop.declare(body)
+    worker = broker.run(shop.app)
+    handle = task.options(deadline=1.75 if ending == "deadline" else None).submit()
+    broker.advance(1.5)
+    assert (handle.status().state, len(shop.failures[failing])) == ("running", 2)
+    count = len(shop.log)
+    if ending == "crash":
+        worker.kill()
+        broker.worker(shop.app)
+    if ending != "deadline":
+        handle.cancel()
+    broker.run_until_done()
+    assert " ".join(shop.log[count:]) == log
+    assert broker.client.explain(handle.id).facts["cleanup"] == "complete"
     assert {len(ids) for ids in shop.ids.values()} == {1}
 
 

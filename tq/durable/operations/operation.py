@@ -52,6 +52,7 @@ from tq.durable.replay.branches import (
 from tq.durable.replay.cancellations import expired_timeout_depth
 from tq.durable.replay.matching import Call, EntryTest, RecordTest
 from tq.durable.replay.sequencer import CHECK, Waiter
+from tq.durable.replay.step_errors import is_failure
 from tq.durable.replay.unwinding import CANCELLED_CALL
 from tq.durable.replay.warnings import warn_interrupted_step
 from tq.errors import InvalidRequest
@@ -97,7 +98,7 @@ class DurableOperation(Call):
     inherited_error: BaseException | None = None
     """The exception that was being handled where the step was created or called, before another branch ran it."""
     _is_matched = False
-    _is_in_last_handler = False  # Whether the task's last attempt has made the call while it was handling an error.
+    _last_handler: tuple[BaseException, bool] | None = None  # Set in a handler of the last attempt. See `append`.
     _key_choice: KeyChoice | None = None
     _started_ms: int | None = None
     decode_again: Callable[[int], Effects[Any]] | None = None  # For an unstored result whose decoding read the clock.
@@ -222,7 +223,8 @@ class DurableOperation(Call):
     @property
     def _needs_review(self) -> bool:
         log = self.step_log
-        return bool(self._handled_error or self.inherited_error or self._errors.pending or log.unwinding)
+        has_error = self._handled_error or self.inherited_error or self._errors.pending
+        return bool(has_error or log.unwinding or log.withheld_progress)
 
     def _review(self) -> Effects[bool]:
         """Apply the rules for ``finally`` and ``with`` blocks, and return whether the call is passed over."""
@@ -238,12 +240,19 @@ class DurableOperation(Call):
             if self.awaits_ending and log.unwinding.is_cancelled:  # The function has swallowed its cancellation.
                 self.awaits_ending = not (yield from self._is_finishing())
                 log.unwinding.stop_again(self)
-        if blocks is None or self.awaits_ending or self.context.continue_request is not None:
+        if blocks is None or self.context.continue_request is not None:
             return False
         # A `def` function could be waiting for another thread in a way that stopping that thread never ends.
         handled = self._handled_error or inherited if is_main or log.is_async else inherited
+        # A failed step may be cleanup that the ending must not interrupt, so the enclosing blocks wait for its retry.
+        if self.awaits_ending and (blocks.probe or not (handled and self._errors.is_from_pending_step(handled))):
+            return False
+        if handled is not None and self.key in log.withheld_progress:  # Each call of the function has its own errors.
+            log.withheld_progress[self.key] = handled, is_main
+        log.release_progress(handled)
         if (yield from self._rehearse(lambda: blocks.review(self, self._branch, handled))) is Action.RUN:
-            self._is_in_last_handler = isinstance(handled, Exception) and is_last_attempt(self.context)
+            if handled is not None and is_last_attempt(self.context):
+                self._last_handler = handled, is_main
             return False
         if blocks.probe is None and not log.is_alongside:
             log.is_repeating = False  # No other call of the function may run the code that follows.
@@ -615,7 +624,10 @@ class DurableOperation(Call):
         self._is_sleeping = record[KIND_OFFSET] == Kind.SLEEP
         if self.step_log.unrecorded_argument_defaults:
             extras |= stored_defaults.take_argument_extras(self.step_log, record)
-        if self._is_in_last_handler:
+        if self._last_handler is not None:
+            if continues:
+                with self.step_log.writer.lock:
+                    self.step_log.withheld_progress[self.key] = self._last_handler
             # Cleanup that succeeds must not give its error new attempts. Cleanup that fails needs them.
             continues = record is self._failure and self.key not in self.step_log.history.attempts[-1].retried
         self.step_log.append_record(record, undo, continues, self._extras() | extras)
@@ -770,6 +782,9 @@ class DurableOperation(Call):
         details = self.is_step, record, self._extras(), log.is_async or log.is_main_branch()
         with log.writer.lock:
             self._errors.add_pending(self.key, self.name, error, self._branch, *details)
+            handled = self._handled_error or self.inherited_error
+            if log.is_durable and self.is_step and handled and is_cancellation(handled) and is_failure(error):
+                self._errors.cleanup_keys.add(self.key)
 
     def record_result(self, value: Any, *, bytes_max: int | None = None, **extras: Any) -> Any:
         """Record a result, and return it as deserialized, so that the first run sees the same value as a replay.

@@ -37,9 +37,10 @@ from tq.attempt.outcomes import error_message
 from tq.durable.replay.branches import PREVIOUS_STEP_KEY, Branch, PendingError, is_cancellation
 from tq.durable.replay.matching import Call
 from tq.durable.replay.sequencer import PATIENCE_MS
-from tq.durable.replay.step_errors import StepErrors
+from tq.durable.replay.step_errors import StepErrors, is_failure
 from tq.model.step_record import READING_NAME
-from tq.util.error_chain import find_cause_ids
+from tq.runtime.raise_sites import replaces_context
+from tq.util.error_chain import find_cause_ids, find_causes
 from tq.util.event_loop import current_loop_task
 from tq.verdicts import Stopped, parts_of
 
@@ -304,7 +305,7 @@ class Blocks:
         }
         for error, failure in map(self._identified.__getitem__, cause_ids & self._identified.keys()):
             failures[failure] = error
-        if not failures and isinstance(handled, Exception) and log.errors.final_step_of(handled) is None:
+        if not failures and is_failure(handled) and log.errors.final_step_of(handled) is None:
             failure = Failure((_stable_text(handled), call.after), ("", type(handled).__qualname__))
             self._identified[id(handled)] = handled, failure
             failures[failure] = handled
@@ -366,17 +367,30 @@ class Blocks:
 
     def has_left_function(self, error: BaseException | None) -> bool:
         """Return whether this trial has ended with an error that passing over the cleanup cannot have caused."""
-        if self._has_conclusion or not self.has_passed_over or not isinstance(error, Exception):
+        if self._has_conclusion or not self.has_passed_over or error is None or not is_failure(error):
             return False
-        if not self._has_invented_result or id(error) in self._identified:
+        if not self._has_invented_result:
             return True
-        known_ids = {*self._identified, *self._genuine, *[id(each.error) for each in self._log.errors.pending]}
-        return not any(known_ids.isdisjoint(find_cause_ids(part, includes_contexts=False)) for part in parts_of(error))
+        known = [each for each, _failure in self._identified.values()]
+        known += [*self._genuine.values(), *[each.error for each in self._log.errors.pending]]
+        known_ids = {id(part) for each in known for part in parts_of(each)}
+        return not any(known_ids.isdisjoint(_find_origin_ids(part)) for part in parts_of(error))
 
     def end_trial(self) -> None:
         """Make the errors final after a trial whose failure does not count, unless it has asked for another one."""
         if not self._has_conclusion:
             self.findings.give_up()
+
+
+def _find_origin_ids(error: BaseException) -> set[int]:
+    """Return the IDs of an error and of those that it stands for, because of ``from`` or ``raise`` in ``except``."""
+    ids: set[int] = set()
+    to_visit = [error]
+    while to_visit:
+        causes = [cause for cause in find_causes(to_visit.pop(), includes_contexts=False) if id(cause) not in ids]
+        ids.update(map(id, causes))
+        to_visit += [cause.__context__ for cause in causes if cause.__context__ and replaces_context(cause)]
+    return ids
 
 
 def _stable_text(error: BaseException) -> str:

@@ -22,6 +22,7 @@ from tq.durable.replay.branches import (
 )
 from tq.errors import WaitTimeout
 from tq.runtime.frames import current_frames
+from tq.util.error_chain import find_cause_ids
 from tq.verdicts import Fatal, Snooze, deciding, parts_of
 
 EXACT_SNAPSHOTS: Final = 32
@@ -68,6 +69,7 @@ class StepErrors:
         self.rejected_results: dict[bytes, str] = {}
         # The errors for which `will_retry` has returned True, by the call's key (`tq/durable/retries.py`).
         self.promised: dict[bytes, BaseException] = {}
+        self.cleanup_keys: set[bytes] = set()  # The steps that have failed while their branch was being cancelled.
         self.has_aborted_cleanup = False  # Whether the task's last error has ended a cleanup (`lost_cleanups.py`).
         # The errors that every later run will raise too, as `id(error) -> (error, operation name)`.
         self._final: dict[int, tuple[BaseException, str]] = {}
@@ -157,13 +159,34 @@ class StepErrors:
         The task function receives a copy that was decoded from the stored record, just as it would on a replay. The
         copy lacks attributes that were not stored, and predicates such as ``retry_on`` may need them. The original is
         given the copy's traceback and notes.
+
+        If a cancelled branch's cleanup has failed, a group is reduced to the unhandled errors of steps. They replace
+        the error that has caused the cancellation, as they would in ``finally``, and the retry raises that one again.
         """
         if id(error) not in self._originals:
-            return error
+            return self._without_cancelling_error(error) if self.cleanup_keys else error
         original = self._originals[id(error)][1].with_traceback(error.__traceback__)
         if hasattr(error, "__notes__"):
             vars(original)["__notes__"] = error.__notes__
         return original
+
+    def _without_cancelling_error(self, error: BaseException) -> BaseException:
+        keys = {id(part): pending.key for pending in list(self.pending) for part in parts_of(pending.error)}
+        has_cleanup = any(keys.get(id(part)) in self.cleanup_keys for part in parts_of(error))
+        if not (has_cleanup and isinstance(error, ExceptionGroup)):
+            return error
+        unhandled, replaced = error.split(lambda part: id(part) in keys)
+        if unhandled is None or replaced is None:
+            return error
+        unhandled.__context__, unhandled.__suppress_context__ = replaced, False
+        return unhandled
+
+    def is_from_pending_step(self, error: BaseException) -> bool:
+        """Return whether the unhandled error of a step has led to ``error``."""
+        cause_ids = find_cause_ids(error, includes_suppressed=True)
+        return any(
+            each.is_step and not each.is_cancelled and id(each.error) in cause_ids for each in list(self.pending)
+        )
 
     def replace_final_snooze(self, error: BaseException) -> BaseException:
         """Return ``error``, or a permanent failure if it snoozes the task and every replay would raise it again."""
@@ -204,6 +227,11 @@ class StepErrors:
                 _error, operation_name = self._final[id(candidate)]
                 return operation_name
         return None
+
+
+def is_failure(error: BaseException | None) -> bool:
+    """Return whether an exception fails the attempt instead of interrupting it. A library's ``sys.exit`` does too."""
+    return error is not None and all(isinstance(part, Exception | SystemExit) for part in parts_of(error))
 
 
 def summarize(error: BaseException) -> str:
