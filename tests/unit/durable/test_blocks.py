@@ -65,7 +65,7 @@ async def gather_returns_the_error(shop):
 def translated_outside(shop):
     try:
         with_block(shop)
-    except Exception:
+    except ConnectionError, ExceptionGroup:
         raise OSError("the provider is down") from None
 
 
@@ -325,6 +325,77 @@ def test_handled_status_does_not_make_another_one_final():
     assert " ".join(shop.log) == "lock1 collect1 unlock1 lock2 collect2 collect2 unlock2"
 
 
+def cancels_in_handler(shop, child):
+    try:
+        try:
+            shop.collect()
+        except Declined:
+            shop.mail("1")
+        finally:
+            shop.mail("2")
+    except Exception:
+        child.cancel()
+        raise
+
+
+def cancels_unless_paid(shop, child):
+    is_paid = False
+    try:
+        with suppress(Declined), shop.locked():
+            shop.collect()
+        shop.mail()
+        is_paid = True
+    finally:
+        if not is_paid:
+            child.cancel()
+
+
+def cancels_unless_unlocked(shop, child):
+    with suppress(Declined):
+        try:
+            shop.collect()
+        finally:
+            if not shop.unlock():
+                child.cancel()
+
+
+def cancels_for_real(shop, child):
+    try:
+        shop.collect()
+    except Declined:
+        shop.mail()
+        child.cancel()
+
+
+async def acancels_unless_paid(shop, child):
+    is_paid = False
+    try:
+        try:
+            await shop.acollect()
+        except Declined:
+            await shop.amail()
+        is_paid = True
+    finally:
+        if not is_paid:
+            await child.acancel()
+
+
+@pytest.mark.parametrize(
+    "body", [cancels_in_handler, cancels_unless_paid, cancels_unless_unlocked, acancels_unless_paid, cancels_for_real]
+)
+def test_rehearsal_cancels_no_other_task(body):
+    shop = Shop()
+    fail(shop, "collect", Declined, ALWAYS)
+    ship = shop.app.task(name="ship", delay=60)(lambda: shop.log.append("ship"))
+
+    async def abody(shop):
+        await body(shop, await ship.asubmit())
+
+    function = abody if body is acancels_unless_paid else lambda shop: body(shop, ship.submit())
+    assert shop.run(function).state == "completed"
+    assert ("ship" in shop.log) == (body is not cancels_for_real)
+
+
 def test_final_error_names_the_remedies():
     shop = Shop()
     fail(shop, "collect", ConnectionError, 1)
@@ -411,7 +482,7 @@ def question_after_fallback(shop):
             raise
 
 
-async def step_after_fallback_in_branch(shop):
+async def fallback_in_branch(shop):
     async def branch():
         try:
             await shop.acollect()
@@ -423,14 +494,7 @@ async def step_after_fallback_in_branch(shop):
 
 
 @pytest.mark.parametrize(
-    "body",
-    [
-        step_after_fallback,
-        step_after_cleanup,
-        code_after_fallback,
-        question_after_fallback,
-        step_after_fallback_in_branch,
-    ],
+    "body", [step_after_fallback, step_after_cleanup, code_after_fallback, question_after_fallback, fallback_in_branch]
 )
 def test_recovery_in_the_last_attempt_is_progress(body):
     shop = Shop()

@@ -138,6 +138,14 @@ def test_statement_without_await_stops_at_its_line(mistake):
     assert (f"<string>:{line}:" in status.divergence.detail, effects) == (True, [])
 
 
+@pytest.mark.parametrize("kind", ["durable", "plain", "step"])
+@pytest.mark.parametrize("schedule", ["call_later(60, ", "call_soon("])
+def test_cancelled_callback_may_hold_a_coroutine(schedule, kind):
+    timer = f"timer = asyncio.get_running_loop().{schedule}asyncio.create_task, later(do('a')))"
+    status, effects = run(f"{timer}\ntimer.cancel()\nawait do('pay')", kind)
+    assert (status.state, effects) == ("completed", ["pay"])
+
+
 PAY = "effects.append('pay')"
 EXIT = "effects.append('exit')"
 

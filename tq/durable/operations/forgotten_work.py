@@ -456,6 +456,9 @@ def _on_unawaited(coroutine: _Coroutine) -> None:
     # Whatever a durable function awaits can contain steps. Elsewhere, a library's own leak is not the task's mistake.
     if (module := module_of(own_frame)) == "unittest.mock":  # `AsyncMock` also makes coroutines of plain methods.
         return
+    if module_of(frame) == "asyncio.events" and frame.f_code.co_name == "cancel":  # A timer was to start it.
+        _leave_behind(coroutine)
+        return
     if not (module.partition(".")[0] == "tq" or (ledger and ledger.is_own_module(module)) or is_in_durable_function()):
         return
     is_bare = isinstance(label, _Label) and label.origin.is_discarded_by(frame)

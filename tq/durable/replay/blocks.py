@@ -190,6 +190,11 @@ class Blocks:
         self._has_invented_result = False  # Whether a call has returned None although it has another result.
         self._has_conclusion = False
 
+    @property
+    def has_invented(self) -> bool:
+        """Whether the function has received an exception or a result that a real call would not."""
+        return self.has_struck or self._has_invented_result
+
     # ---- Calls ----
 
     def review(self, call: Call, branch: Branch, handled: BaseException | None) -> Action:
