@@ -262,7 +262,7 @@ def _recall_or_decide(context: DurableContext, log: StepLog, error: BaseExceptio
                 del promised[oldest]
         is_open = not (log.is_closed or log.sequencer.is_stopped or log.sequencer.is_verifying_code)
         if answer != stored and is_open and not context.cancelled:
-            log.append_if_room(step_record.encode_retry_answer(key, answer))
+            log.append_answer(step_record.encode_retry_answer(key, answer))
     return answer
 
 

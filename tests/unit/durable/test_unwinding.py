@@ -4,6 +4,7 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, aclosing, nullcontext, suppress
 from contextvars import copy_context
+from functools import partial
 
 import pytest
 import trio
@@ -11,6 +12,7 @@ import trio
 from tests.unit.cli.fake import run
 from tests.unit.durable.locking_shop import ALWAYS, HOUR, Shop, fail
 from tq import App, Fatal, InvalidState, Retry, Snooze, WaitTimeout, current, limits, sleep, step
+from tq.durable.history import writer
 from tq.testing import cluster, memory_broker
 
 DAY = 24 * HOUR
@@ -587,6 +589,23 @@ def test_ending_that_interrupts_a_failing_attempt_loses_no_cleanup(broker, endin
     assert " ".join(shop.log[count:]) == log
     assert broker.client.explain(handle.id).facts["cleanup"] == "complete"
     assert {len(ids) for ids in shop.ids.values()} == {1}
+
+
+def test_cleanup_that_wakes_late_after_storing_its_start_is_not_cancelled(broker, monkeypatch):
+    async def body(shop):
+        async with shop.alocked("1"), shop.alocked("2"):
+            await shop.acollect()
+
+    def create_late_event():
+        loop = asyncio.get_running_loop()
+        return asyncio.Event(), partial(loop.call_soon_threadsafe, loop.call_later, 1)
+
+    shop = Shop()
+    fail(shop, "unlock2", ConnectionError, ALWAYS)
+    shop, handle = start(broker, body, shop=shop)
+    shop.failures.clear()
+    monkeypatch.setattr(writer, "create_loop_event", create_late_event)
+    assert (handle.cancel(wait=60), shop.log[-2:]) == ("cancelled", ["unlock2", "unlock1"])
 
 
 def test_final_error_in_gather_lets_the_other_branch_clean_up(broker):

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 import trio
 
-from tq import App, Fatal, Retry, current, now, sleep, step
+from tq import App, Debounce, Fatal, Retry, current, now, sleep, step
 from tq.testing import memory_broker
 
 HOUR = 3_600
@@ -260,6 +260,24 @@ def test_each_asyncio_branch_reaches_its_fallback_after_a_step(broker, form):
 
     assert run(broker, remind, 60).state == "completed"
     assert sorted(effects) == [(what, user) for what in ("audit", "mail") for user in range(2)]
+
+
+def test_a_question_before_the_first_step_leaves_the_task_replaceable(broker):
+    app, written = App(), []
+    write = step(name="write")(lambda version: written.append(version))
+
+    @app.durable_task(name="sync", retry=Retry(backoff_base=60), unique=Debounce("key", 1))
+    def sync(version: int) -> None:
+        if version == 1 and current().attempt == 1 and current().will_retry(error := ConnectionError()):
+            raise error
+        write(version)
+
+    broker.run(app)
+    for version in (1, 2):
+        sync.submit(version)
+        broker.advance(3)
+    broker.run_until_done()
+    assert written == [2]
 
 
 def test_a_manual_retry_asks_again(broker):

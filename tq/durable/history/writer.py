@@ -55,6 +55,7 @@ class StepWriter:
         # The exception to raise in the function because records could not be stored, or None.
         self.failure: BaseException | None = None
         self.lock = new_lock()
+        self.blocked_callers: set[object] = set()  # One item for each caller that has not resumed from its wait yet.
         self._context = context
         self._on_stored = on_stored
         self._unsent: list[Row] = []
@@ -140,10 +141,12 @@ class StepWriter:
         waiter = InterruptibleWait()
         waits.append(waiter)
         try:
+            self.blocked_callers.add(waiter)
             self.notify_when(condition, lambda: waiter.resolve(None))
             waiter.wait(lambda: side_state.is_abandoned)
         finally:
             waits.remove(waiter)
+            self.blocked_callers.discard(waiter)
 
     async def await_until(self, condition: Condition) -> None:
         """Wait on trio or asyncio until the condition holds.
@@ -160,8 +163,12 @@ class StepWriter:
             except RuntimeError:  # The event loop has closed, so nothing is waiting.
                 return
 
-        self.notify_when(condition, wake)
-        await event.wait()
+        self.blocked_callers.add(wake)
+        try:
+            self.notify_when(condition, wake)
+            await event.wait()
+        finally:
+            self.blocked_callers.discard(wake)
 
     def flush(self) -> None:
         """Block until all queued records are stored. Raises the writer's failure if they cannot be."""

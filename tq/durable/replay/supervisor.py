@@ -95,8 +95,8 @@ class Supervisor:
             if log.is_alongside and log.now_ms - self._started_ms > PATIENCE_MS + MS_PER_RECORD * log.size.records:
                 log.dismiss()
                 return
-            progress = log.call_count, log.writer.next_unsent_number
             is_working = log.is_working
+            progress = log.call_count, log.writer.next_unsent_number, is_working  # A rest begins when it is first seen.
             if is_working or progress != self._progress or not self._sequencer.is_at_rest:
                 self._progress, self._progress_ms = progress, log.now_ms
             if not is_working and self._sequencer.is_at_rest:
