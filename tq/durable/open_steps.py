@@ -44,6 +44,12 @@ def has_threads(context: DurableContext) -> bool:
     return any(owner is context for owner, _names in list(_JOBS.values())) or bool(_list_abandoned(context))
 
 
+def may_cleanup_overtake(context: DurableContext) -> bool:
+    """Return whether the attempt has a thread that the steps in its ``finally`` and ``with`` blocks must wait for."""
+    log = context.step_log
+    return log is not None and log.children is not None and log.is_durable and has_threads(context)
+
+
 def has_abandoned_step(context: DurableContext) -> bool:
     """Return whether an abandoned thread of the attempt is running a step that has a compensation."""
     return any(_list_abandoned(context))

@@ -64,11 +64,14 @@ class Call:
 
 
 @pytest.mark.parametrize("outlasts_grace", [False, True])
-def test_cancellation_is_not_reported_while_the_step_has_a_thread(outlasts_grace):
+@pytest.mark.parametrize("has_undo", [True, False], ids=["compensation", "blocks"])
+def test_cancellation_is_not_reported_while_the_step_has_a_thread(has_undo, outlasts_grace):
     rig, release = CoreRig(), threading.Event()
     (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
     waits = SimpleNamespace(children_to_cancel=lambda: None)
     step_log = attempt.context.step_log = SimpleNamespace(running={Call(): None}, children=None, waits=waits)
+    if not has_undo:
+        step_log.running, step_log.children, step_log.is_durable = {}, object(), True
 
     async def start_job():
         CURRENT.set(attempt.context)
@@ -84,7 +87,8 @@ def test_cancellation_is_not_reported_while_the_step_has_a_thread(outlasts_grace
         step_log.running.clear()
         rig.core.on_finished(attempt, STOPPED_OUTCOME)
         assert reports(2_000 if outlasts_grace else 500) == []
-        assert rig.core.attempts.list_for_heartbeat() == [[task_id(1), 1]]
+        if has_undo:
+            assert rig.core.attempts.list_for_heartbeat() == [[task_id(1), 1]]
         release.set()
     if outlasts_grace:
         assert (reports(OPEN_STEP_POLL_MS), rig.core.attempts.list_for_heartbeat()) == ([], [])
