@@ -132,6 +132,7 @@ def will_retry(context: DurableContext, error: BaseException) -> bool:
             return backoff is None or backoff_ms < backoff.ms_until(backoff.deadline)
     if not (is_in_durable_function() and log.is_durable):
         return _decide(context, error)
+    log.release_progress(error)
     return _recall_or_decide(context, log, error)
 
 
@@ -261,7 +262,7 @@ def _recall_or_decide(context: DurableContext, log: StepLog, error: BaseExceptio
                 del promised[oldest]
         is_open = not (log.is_closed or log.sequencer.is_stopped or log.sequencer.is_verifying_code)
         if answer != stored and is_open and not context.cancelled:
-            log.append_if_room(step_record.encode_retry_answer(key, answer))
+            log.append_answer(step_record.encode_retry_answer(key, answer))
     return answer
 
 

@@ -4,13 +4,15 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, aclosing, nullcontext, suppress
 from contextvars import copy_context
+from functools import partial
 
 import pytest
 import trio
 
 from tests.unit.cli.fake import run
 from tests.unit.durable.locking_shop import ALWAYS, HOUR, Shop, fail
-from tq import App, Fatal, InvalidState, Retry, WaitTimeout, current, limits, sleep, step
+from tq import App, Fatal, InvalidState, Retry, Snooze, WaitTimeout, current, limits, sleep, step
+from tq.durable.history import writer
 from tq.testing import cluster, memory_broker
 
 DAY = 24 * HOUR
@@ -530,6 +532,80 @@ def test_cleanup_that_is_being_retried_finishes_first(broker, branches, join):
     assert handle.cancel(wait=HOUR) == "cancelled"
     assert sorted(shop.log) == sorted(f"unlock{item}" for item in range(branches))
     assert {len(ids) for ids in shop.ids.values()} == {1}
+
+
+async def slow_replay(shop):
+    await asyncio.sleep(1)  # The first rehearsal is still here when the task ends.
+    async with shop.alocked("1"), shop.alocked("2"):
+        await shop.acollect()
+
+
+async def slow_exit(shop):
+    try:
+        async with shop.alocked("2"):
+            await shop.acollect()
+    finally:
+        if not shop.log.count("exit"):
+            shop.log.append("exit")
+            await asyncio.sleep(DAY)
+
+
+async def slow_replay_of_gather(shop):
+    await asyncio.sleep(1)
+    async with shop.alocked("1"):
+        try:
+            await shop.acollect()
+        finally:
+            await asyncio.gather(shop.aunlock("2"))
+
+
+@pytest.mark.parametrize("ending", ["cancellation", "deadline", "crash"])
+@pytest.mark.parametrize(
+    ("body", "failing", "error", "log"),
+    [
+        (slow_replay, "unlock2", ConnectionError, "unlock2 unlock2 unlock2 unlock1"),
+        (slow_replay, "unlock2", SystemExit, "unlock2 unlock2 unlock2 unlock1"),
+        (slow_replay, "collect", ConnectionError, "unlock2 unlock1"),
+        (slow_replay, "collect", lambda: Snooze(DAY), "unlock2 unlock1"),
+        (slow_replay_of_gather, "unlock2", ConnectionError, "unlock2 unlock2 unlock2 unlock1"),
+        (slow_exit, "unlock2", ConnectionError, "unlock2 unlock2 unlock2"),
+    ],
+)
+def test_ending_that_interrupts_a_failing_attempt_loses_no_cleanup(broker, ending, body, failing, error, log):
+    shop = Shop()
+    fail(shop, failing, error, 3)
+    task = shop.declare(body)
+    worker = broker.run(shop.app)
+    handle = task.options(deadline=1.75 if ending == "deadline" else None).submit()
+    broker.advance(1.5)
+    assert (handle.status().state, len(shop.failures[failing])) == ("running", 2)
+    count = len(shop.log)
+    if ending == "crash":
+        worker.kill()
+        broker.worker(shop.app)
+    if ending != "deadline":
+        handle.cancel()
+    broker.run_until_done()
+    assert " ".join(shop.log[count:]) == log
+    assert broker.client.explain(handle.id).facts["cleanup"] == "complete"
+    assert {len(ids) for ids in shop.ids.values()} == {1}
+
+
+def test_cleanup_that_wakes_late_after_storing_its_start_is_not_cancelled(broker, monkeypatch):
+    async def body(shop):
+        async with shop.alocked("1"), shop.alocked("2"):
+            await shop.acollect()
+
+    def create_late_event():
+        loop = asyncio.get_running_loop()
+        return asyncio.Event(), partial(loop.call_soon_threadsafe, loop.call_later, 1)
+
+    shop = Shop()
+    fail(shop, "unlock2", ConnectionError, ALWAYS)
+    shop, handle = start(broker, body, shop=shop)
+    shop.failures.clear()
+    monkeypatch.setattr(writer, "create_loop_event", create_late_event)
+    assert (handle.cancel(wait=60), shop.log[-2:]) == ("cancelled", ["unlock2", "unlock1"])
 
 
 def test_final_error_in_gather_lets_the_other_branch_clean_up(broker):
