@@ -34,14 +34,8 @@ READY: Final = "ready"  # A starting broker writes either this word or its error
 
 IS_DRAINING: Final = 1  # The worker has started a graceful shutdown.
 
-SETTING_PREFIXES: Final = (
-    "TQ_CLUSTER__DOWNGRADE_WINDOW_MS",
-    "TQ_LEASES__",
-    "TQ_LIMITS__",
-    "TQ_LOG__",
-    "TQ_RETENTION__",
-    "TQ_STORAGE__",
-)
+WINDOW_VARIABLE: Final = "TQ_CLUSTER__DOWNGRADE_WINDOW_MS"
+SETTING_PREFIXES: Final = (WINDOW_VARIABLE, "TQ_LEASES__", "TQ_LIMITS__", "TQ_LOG__", "TQ_RETENTION__", "TQ_STORAGE__")
 
 
 class FileLock:
@@ -80,7 +74,7 @@ class BrokerRecord(NamedTuple):
             which must not purge tasks under the default retention.
         format: The newest log format that it supports.
         term: The Raft term in which it started to serve.
-        upgraded_ms: The Unix time at which the downgrade window began.
+        upgraded_ms: The Unix time at which the downgrade window began, or 0 if it has not.
         paths: The latest locations of the directory, newest first. Waiting outbox rows can name an earlier one.
     """
 

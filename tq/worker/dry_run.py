@@ -60,7 +60,7 @@ _READ_METHODS: Final = frozenset(
 )
 _INPUTS_UNAVAILABLE: Final = (
     "the results that the task receives from other tasks could not be read. They are too large, are no longer stored, "
-    "or belong to a queue that the API key may not see"
+    "or belong to a queue that the API key may not see. Brokers of 0.15.0 do not provide those of a returned workflow"
 )
 _ARGUMENT_REPR: Final = reprlib.Repr()
 _ARGUMENT_REPR.maxstring = _ARGUMENT_REPR.maxother = 2_000

@@ -8,7 +8,7 @@ import pytest
 from tests.simulation.cluster.next_format import NEXT, add_next_format
 from tests.unit.broker.rig import BrokerRig, task
 from tq import limits
-from tq.broker.embedded.main import record_start
+from tq.broker.embedded.record import record_start
 from tq.statemachine.log_formats import FORMAT
 from tq.util.queue_directory import QueueDirectory
 
@@ -39,7 +39,10 @@ def test_embedded_broker_continues_the_window_of_its_predecessor(upgraded: Broke
     for expected in (FORMAT, NEXT):
         upgraded.restart()
         record_start(directory, {}, upgraded.broker, upgraded.broker.clock)
-        upgraded.advance_ms(limits.DOWNGRADE_WINDOW_MS_DEFAULT * 2 // 3)
+        for number in range(2):  # The first worker starts the window, and the second one can end it.
+            upgraded.advance_ms(limits.DOWNGRADE_WINDOW_MS_DEFAULT * 2 // 3 * number)
+            upgraded.connect().register(number)
+            upgraded.advance_ms(1_000)
         assert upgraded.broker.replica.applier.machine.format == expected
 
 
