@@ -89,6 +89,8 @@ def end(ctx: ApplyContext, session: bytes, fence: int) -> None:
     task = load(ctx, overrun.id)
     if task is None or not task.is_unwinding or task.is_awaiting_predecessor:
         return
+    if record.find(ctx.txn, record.TASK + task.id) is not None:  # An earlier attempt's handler is still running.
+        return
     if (task.state, task.fence, task.attempt) == (State.SCHEDULED, fence, 0) and task.due_ms > ctx.time_ms:
         reschedule(ctx, task, ctx.time_ms)  # Its unwinding was waiting for this handler.
 

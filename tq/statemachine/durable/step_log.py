@@ -45,7 +45,7 @@ from tq.model.enums import ReportOutcome, State
 from tq.model.positions import ITEM_ID, STEP_ITEM_UNDO
 from tq.model.reports import Rejection, ReportStatus, stale_status
 from tq.model.task_spec import ON_DONE, Spec, parse
-from tq.statemachine import replay_only
+from tq.statemachine import format_version, replay_only
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history, values
 from tq.statemachine.attempts.default_policy import encode_in_format
@@ -60,7 +60,7 @@ from tq.statemachine.durable import (
     retried_errors,
 )
 from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
-from tq.statemachine.log_formats import SHORT_ERRORS_FORMAT, START_RECORDS_FORMAT
+from tq.statemachine.log_formats import SHORT_ERRORS_FORMAT, START_RECORDS_FORMAT, UNWINDING_FORMAT
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
@@ -530,15 +530,16 @@ def has_steps(txn: ReadTxn, task: t.Task) -> bool:
     if count != len(_FIRST_ROWS):
         return count > 0
     rows, _cursor, _size = read_page(txn, task.id, b"", 0, rows_min=count)
-    return tuple([row for _time_ms, row in rows[:count]]) != _FIRST_ROWS
+    # Before that format, only a worker writes these rows, and they count like any others.
+    return tuple([row for _time_ms, row in rows[:count]]) != _FIRST_ROWS or format_version.load(txn) < UNWINDING_FORMAT
 
 
 def has_work(txn: ReadTxn, task: t.Task) -> bool:
-    """Return whether a task has steps, a checkpoint or a handover."""
+    """Return whether a task has steps, a checkpoint or a handover, or is unwinding."""
     if not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         return False
     has_checkpoint = txn.get(Table.HISTORY, keys.checkpoint(task.id)) is not None
-    return has_checkpoint or not count_records(txn, task) or has_steps(txn, task)
+    return has_checkpoint or task.is_unwinding or not count_records(txn, task) or has_steps(txn, task)
 
 
 def delete(ctx: ApplyContext, task: t.Task) -> None:
