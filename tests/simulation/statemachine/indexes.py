@@ -195,6 +195,9 @@ def check(txn: ReadTxn, ids: set[bytes], tombstones: set[bytes]) -> None:
     assert not any(tasks[id].state in FINAL_STATES for id in checkpointed_ids), "a checkpoint outlived its task"
     withdrawn = {key[-16:] for key, _ in scan(txn, Table.KEYS, keys.withdrawn())}
     assert all(id in ids or group.read(txn, id) for id in withdrawn), "a withdrawal outlived its task"
+    failed = {key for key, _ in scan(txn, Table.KEYS, keys.failed_holder())}
+    stopped = [task for task in tasks.values() if task.is_cleaning_up or task.state in FINAL_STATES - {State.COMPLETED}]
+    assert failed <= {keys.failed_holder(task.unique_hash, task.id) for task in stopped}, "failed holders"
     unwinding = {key[keys.UNWINDING_ID] for key, _ in scan(txn, Table.KEYS, keys.unwinding())}
     assert unwinding == {id for id, task in tasks.items() if task.is_unwinding}, "unwinding tasks"
     ranks = dict(scan(txn, Table.KEYS, keys.order_rank()))
@@ -268,8 +271,9 @@ def check_sessions(txn: ReadTxn, model: Model) -> None:
 
 
 def _optional_fields(session: Session) -> list[Any]:
-    if session.batches:
-        return [session.key, [[type_, *rule] for type_, rule in session.batches.items()]]
+    if session.batches or session.durable_types:
+        declared = [[], sorted(set(session.durable_types))] if session.durable_types else []
+        return [session.key, [[type_, *rule] for type_, rule in session.batches.items()], *declared]
     return [] if session.key is None else [session.key]
 
 

@@ -14,7 +14,7 @@ def validate(model: Model, task: Task, spec: Spec) -> Any:
     assert spec.unique is not None
     outcomes = [outcome for _fence, _attempt, outcome in task.history if outcome != "released"]
     is_failing = task.attempt and outcomes and outcomes[-1] in ("failed", "timed_out", "crashed")
-    has_work = task.step_log or task.checkpoint or task.first_spec or STEP_HEADER in dict(task.spec.headers)
+    has_work = task.has_steps or task.checkpoint or task.first_spec or STEP_HEADER in dict(task.spec.headers)
     is_timed = spec.unique_ms or model.key_limits.timed_unique_holder(spec.unique[0])
     is_new_call = not {CRON_HEADER, STEP_HEADER, RUN_AGAIN_HEADER} & dict(spec.headers).keys()
     if task.state not in (State.SCHEDULED, State.PENDING) or not is_failing or has_work or is_timed or not is_new_call:

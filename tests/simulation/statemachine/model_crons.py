@@ -154,7 +154,7 @@ class Crons:
         if cron is None or task.spec.id not in cron["live"] or not (is_active(cron) and cron["aimed"]):
             return False
         overlap, holds_key = cron["plan"]["overlap"], task.spec.unique is not None and task.spec.unique_ms is None
-        has_progress = (task.checkpoint and task.checkpoint[0] == task.fence) or (task.step_log and task.attempt == 1)
+        has_progress = (task.checkpoint and task.checkpoint[0] == task.fence) or (task.has_steps and task.attempt == 1)
         if not task.has_default_policy or has_progress or task.undos or task.unwinding or cron["next"] is None:
             return False
         return due >= cron["next"] and (overlap in ("skip", "queue") or (overlap == "allow" and holds_key))

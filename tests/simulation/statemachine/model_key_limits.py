@@ -117,7 +117,7 @@ class KeyLimits:
     def on_backoff(self, task: Task) -> None:
         """Let a newer debounced task replace one that has failed, now or when it arrives."""
         model, spec = self.model, task.spec
-        if spec.debounce is None or task.checkpoint is not None or task.step_log:
+        if spec.debounce is None or task.checkpoint is not None or task.has_steps or task.unwinding:
             return
         if debounce_key(spec) not in self.waiting:
             self.replace_previous(spec)

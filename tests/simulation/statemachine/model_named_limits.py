@@ -305,14 +305,14 @@ class NamedLimits:
                 self._end(task, number, {})
             state.request = ()
             state.paid &= set() if what == "continued" else {use.name for use in state.own}
-            if not (task.step_log and what in (None, "paused", "snoozed", "released", "crashed")):
+            if not (task.has_steps and what in (None, "paused", "snoozed", "released", "crashed")):
                 state.paid = set(filter(self.model.manifests.limits.get, state.paid))
             state.own_delay = state.own_delay if what == "snoozed" else None
             state.is_resumed = state.is_resumed if what in ("released", "crashed") else what in (None, "paused")
 
     def interrupt(self, task: Task) -> None:
-        """Let a task with a step history resume after it has lost its worker."""
-        if task.limits is not None and task.limits.own and task.step_log:
+        """Let a task with steps resume after it has lost its worker."""
+        if task.limits is not None and task.limits.own and task.has_steps:
             task.limits.is_resumed = True
 
     def finish(self, task: Task) -> None:

@@ -67,7 +67,9 @@ class Overruns:
         overrun = self.by_attempt.get((session, fence))
         self._release(session, fence)
         task = overrun and self.model.tasks.get(overrun.spec.id)
-        if task and task.unwinding and (task.state, task.fence, task.attempt) == (State.SCHEDULED, fence, 0):
+        if task is None or any(other.spec.id == task.id for other in self):
+            return
+        if task.unwinding and (task.state, task.fence, task.attempt) == (State.SCHEDULED, fence, 0):
             task.due = task.due if task.successor_wait else min(task.due, self.model.time)
 
     def _release(self, session: bytes, fence: int) -> None:

@@ -7,6 +7,11 @@ import cbor2
 
 TASKS, PASSED, FIRST_DURABLE, RESOLUTION, SIGNAL = 4, 6, 7, 9, 15  # Record kinds
 TRACKED_IDS_MAX = 1_000
+FIRST_ROWS = [
+    cbor2.dumps([FIRST_DURABLE, b"", "", 0, {"cleanup": True}]),
+    cbor2.dumps([PASSED, b"", "", 0, [], "starting", {"v": True, "sh": True}]),
+]
+"""The history that the broker begins for an attempt that it cuts off."""
 
 
 def is_durable(row: bytes) -> bool:

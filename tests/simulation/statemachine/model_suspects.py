@@ -16,6 +16,8 @@ class Suspects:
         model = self.model
         tasks = [task for task in model.tasks.values() if task.state is State.RUNNING and task.session == session]
         spared = {task.spec.id for task in tasks if self._is_spared(task, [t for t in tasks if t is not task])}
+        for task in tasks:  # The session's declarations end with it.
+            model.unwindings.begin_history(task)
         model.session_end(session, lambda task: model.crash(task, is_spared=task.spec.id in spared))
 
     def _is_spared(self, task: Task, neighbours: list[Task]) -> bool:

@@ -5,9 +5,10 @@ from typing import Any
 
 import cbor2
 
+from tests.simulation.statemachine.model_records import FIRST_ROWS
 from tq import limits
 from tq.errors import InvalidRequest
-from tq.model.enums import FINAL_STATES, Feature, Outcome
+from tq.model.enums import FINAL_STATES, Feature, Outcome, State
 from tq.model.task_spec import Retry
 lazy from tests.simulation.statemachine.model import Model, Task
 
@@ -40,6 +41,12 @@ class Unwindings:
     def __init__(self, model: Model) -> None:
         self.model = model
 
+    def begin_history(self, task: Task) -> None:
+        """Let a durable task unwind although the broker cuts it off before its first record."""
+        session = self.model.sessions.get(task.session)
+        if task.state is State.RUNNING and session and task.spec.type in session.durable_types and not task.step_log:
+            task.step_log, task.is_durable = [[self.model.time, row] for row in FIRST_ROWS], True
+
     @staticmethod
     def is_due(task: Task) -> bool:
         rows = [row for _time, row in task.step_log]
@@ -60,6 +67,8 @@ class Unwindings:
         task.unwinding = Unwinding(task.attempt, task.crashes, task.snoozes, task.options.retry)
         task.options = task.options._replace(retry=POLICY)
         task.attempt = task.crashes = task.snoozes = 0
+        if cleanup.reason == "poison" and not task.has_steps:
+            task.crashes = model.cluster_settings.crashes_max - 1
         task.reason, task.wake_ids = None, set()
         if task.limits is not None:
             task.limits.is_resumed = True

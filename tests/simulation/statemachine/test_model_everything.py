@@ -49,6 +49,7 @@ class FallbackGenerator(ModelledGenerator):
     def open(self, sessions: Sequence[bytes]) -> None:
         marks = {session: [FALLBACK_MARK] for session in FALLBACKS}
         self.apply(*[c.SessionOpen(id, "w", [*TYPES, *Feature, *marks.get(id, ())], QUEUES) for id in sessions])
+        self.apply(*[c.AppDeclare(id, "shop", [], TYPES[:1]) for id in sessions])
 
     def declare_manifest(self) -> c.Command:
         """Declare nothing, because the model assumes that no deploy withdraws a type."""
