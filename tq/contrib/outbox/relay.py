@@ -47,6 +47,7 @@ from tq.client.operations.outbox import (
 from tq.client.operations.submits import find_rejection_cause
 from tq.client.sync_client import Client, client_method
 from tq.client.unknown_outcome import is_outcome_unknown
+from tq.contrib.outbox.batch_limit import BatchLimit
 from tq.contrib.outbox.conflicts import (
     has_relative_times,
     is_obsolete,
@@ -84,7 +85,7 @@ from tq.errors import (
     Unauthenticated,
     Unsupported,
 )
-from tq.limits import BATCH_TASKS_MAX, MIB
+from tq.limits import BATCH_TASKS_MAX
 from tq.model.key_errors import is_key_conflict
 from tq.system import RealClock, RealRandom
 from tq.util.units import Seconds, as_seconds
@@ -92,8 +93,6 @@ from tq.worker.outbox_relay import OutboxReading
 
 log = logging.getLogger("tq.outbox")
 
-BATCH_BYTES: Final = 4 * MIB
-"""The most row data that is in memory at a time, unless a single row is larger."""
 WORKFLOWS_IN_FLIGHT_MAX: Final = 100
 SEND_TIMEOUT_S: Final = 5.0
 """The timeout of one broker request. It is shorter than the lease."""
@@ -186,6 +185,7 @@ class Relay:
         self._destinations = Destinations(self._database)  # Checks whether a row's addresses belong to this cluster.
         # The `type` values of rows for other clusters, and until when those rows are skipped.
         self._other_cluster_types: dict[str, int] = {}
+        self._batch_limit = BatchLimit()
         self._broker_failures = 0  # consecutive failures
         self._is_failing = False
         self._is_schema_checked = False
@@ -338,6 +338,7 @@ class Relay:
             settled_count = self._send_batch()
             is_waiting_for_lease = settled_count is None and self._request_lease()
         except TqError as error:
+            self._batch_limit.on_failure()
             self._broker_failures += 1
             if self._should_log(error.code):
                 log.warning(
@@ -392,6 +393,7 @@ class Relay:
         """Close the database connection after an error, and discard the state that a failover could invalidate."""
         # A shutdown must not wait for the failed database only to release the lease.
         self._lease.forget()
+        self._batch_limit.on_failure()
         self._is_idle = False
         self._rejected = {}  # The row numbers may be reused after a failover. The rows will be rejected again.
         self._database.close()
@@ -526,6 +528,7 @@ class Relay:
                     self._lease.release()
             self._clear_outcomes()
             raise
+        self._batch_limit.on_response(self._clock.monotonic_ms())
         settled = len(self._delivered) + len(self._rejected)
         # No row was delivered or rejected, as when the tasks depend on tasks in later rows. Skip these rows' queues for
         # a while, like full queues, so that the next batch selects other rows.
@@ -636,12 +639,13 @@ class Relay:
         batch_seqs: list[int] = []
         size = 0
         for seq, row_size in sizes:
-            size += row_size or 0
-            if batch_seqs and size > BATCH_BYTES:
+            if batch_seqs and size + (row_size or 0) > self._batch_limit.size:
                 break
+            size += row_size or 0
             batch_seqs.append(seq)
         if not batch_seqs:
             return []
+        self._batch_limit.on_start(size, self._clock.monotonic_ms())
         rows = run(
             f"SELECT {', '.join(COLUMNS)} FROM tq_outbox WHERE seq IN ({_join_numbers(batch_seqs)}) ORDER BY seq"
         )
@@ -747,8 +751,9 @@ class Relay:
             self._certainly_unsent,
             [row for row in self._certainly_unsent if row.seq not in seqs],
         )
+        timeout_s = SEND_TIMEOUT_S + self._batch_limit.extra_timeout_s
         try:
-            items = _send(self._client, [(row.data, row.waited_ms) for row in rows], SEND_TIMEOUT_S, parent)
+            items = _send(self._client, [(row.data, row.waited_ms) for row in rows], timeout_s, parent)
         except TASK_REJECTIONS as error:
             if is_outcome_unknown(error):
                 rows = [attrs.evolve(row, is_first_attempt=False) for row in rows]

@@ -7,7 +7,7 @@ from tests.support.outbox import begin_outbox
 from tests.unit.contrib.outbox.fixtures import app, arguments, broker, connection, double, rows, url
 from tq import group
 from tq.contrib.opentelemetry import TracingClient
-from tq.contrib.outbox import Relay, relay
+from tq.contrib.outbox import Relay, batch_limit, relay
 from tq.errors import ConfigError, Unsupported
 
 __all__ = ["broker", "connection", "url"]
@@ -22,7 +22,7 @@ def handles(connection, broker):
 
 
 def test_rows_that_exceed_the_batch_size_are_sent(url, connection, broker, monkeypatch):
-    monkeypatch.setattr(relay, "BATCH_BYTES", 1)
+    monkeypatch.setattr(batch_limit, "BATCH_BYTES_MAX", 1)
     Relay(url, app).send()
     assert (arguments(broker), rows(connection)) == (PAYLOADS, 0)
 

@@ -17,7 +17,7 @@ from tq import ClientMiddleware, group
 from tq.client.cluster_identity import Match
 from tq.contrib.outbox import Relay, admin, create_tables, destinations, diagnosis, relay
 from tq.contrib.outbox.tables import open_database, redact_url
-from tq.errors import ConfigError
+from tq.errors import BrokerUnavailable, ConfigError
 from tq.model.cbor import dumps
 from tq.testing import MemoryBroker
 
@@ -98,6 +98,28 @@ def test_busy_relay_returns_to_a_queue_that_was_full(url: str, broker: MemoryBro
 @pytest.mark.usefixtures("blocker")
 def test_single_pass_ends_while_a_queue_stays_full(url: str) -> None:
     assert Relay(url, app).send() == 3
+
+
+@pytest.mark.parametrize("sizes", [[50_000] * 8, [400_000, 10], [10, 400_000]], ids=["many", "large", "large last"])
+def test_slow_link_delivers_every_row(
+    url: str, connection: sqlite3.Connection, broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch, sizes: list[int]
+) -> None:
+    send, payloads = relay._send, [bytes([number]) * size for number, size in enumerate(sizes)]
+
+    def send_slowly(client: Any, batch: list[tuple[bytes, int]], timeout_s: float, parent: bytes | None) -> Any:
+        if sum(len(data) for data, _waited_ms in batch) > 25_000 * timeout_s:
+            raise BrokerUnavailable("no response", detail={"sent": True})
+        return send(client, batch, timeout_s, parent)
+
+    monkeypatch.setattr(relay, "_send", send_slowly)
+    with connection, begin_outbox(connection):
+        for payload in payloads:
+            broker.client.submit("echo", payload)
+    assert rows(connection) == len(sizes)
+    slow = Relay(url, app)
+    for _ in range(20):
+        slow._tick(needs_tables=True)
+    assert (slow.send(), sorted(arguments(broker)), rows(connection)) == (0, payloads, 0)
 
 
 def test_create_tables_adds_a_missing_table(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
