@@ -30,12 +30,16 @@ class DroppedWork:
     Attributes:
         unlogged: The first drop of each kind and type, until the leader has logged it.
         retired_schedules: The names of the schedules that were retired, until the leader has logged them.
+        stranded_runs: Likewise, the schedule's name and the ID of each stranded run that was ended.
+        covered_schedules: Likewise, the name of each schedule that will not catch up, and that of its rival.
     """
 
     def __init__(self) -> None:
         self.latest: dict[tuple[str, str], Drop] = {}
         self.unlogged: deque[Drop] = deque(maxlen=DROPS_MAX)
         self.retired_schedules: deque[str] = deque(maxlen=DROPS_MAX)
+        self.stranded_runs: deque[tuple[str, bytes]] = deque(maxlen=DROPS_MAX)
+        self.covered_schedules: deque[tuple[str, str]] = deque(maxlen=DROPS_MAX)
 
     def add(self, drop: Drop) -> None:
         if self.latest.pop((drop.kind, drop.type), None) is None:

@@ -4,6 +4,7 @@ import json
 from hashlib import blake2b
 from typing import Any
 
+from tests.simulation.statemachine.model_fallbacks import ARGUMENT_ERROR
 from tests.simulation.statemachine.model_pools import Pools
 from tq import limits
 from tq.errors import InvalidRequest, InvalidState, NotFound, SessionLost, TqError, from_wire
@@ -159,6 +160,20 @@ class Crons:
             return False
         return due >= cron["next"] and (overlap in ("skip", "queue") or (overlap == "allow" and holds_key))
 
+    def is_stranded(self, task: Task, cron: dict[str, Any]) -> bool:
+        """Return whether a run of an earlier definition blocks the due one, although no worker can run it."""
+        spec, due, overlap = task.spec, self.model.manifests.fill(parse(cron["plan"]["task"])), cron["plan"]["overlap"]
+        holds_key = spec.unique and due.unique and spec.unique[0] == due.unique[0] and spec.unique_ms is None
+        has_work = task.step_log or task.checkpoint or task.handovers or task.first_spec or task.unwinding
+        is_blocking = overlap in ("skip", "queue") or (overlap == "allow" and holds_key)
+        if task.state not in (State.PENDING, State.SCHEDULED) or has_work or not is_blocking:
+            return False
+        has_moved = (spec.type, spec.queue) != (due.type, due.queue)
+        if task.snooze_error == (task.fence, ARGUMENT_ERROR):
+            return has_moved or (spec.payload, spec.content_type) != (due.payload, due.content_type)
+        sessions = self.model.sessions.values()
+        return has_moved and not any(spec.type in each.types and spec.queue in each.queues for each in sessions)
+
     def run(self, command: c.CronRun) -> Any:
         def do(cron: dict[str, Any]) -> TqError | None:
             trial = dict(cron)
@@ -188,8 +203,11 @@ class Crons:
         if self.pools.has_twin_run(command.name, command.time):
             return "moved"
         overlap = cron["plan"]["overlap"]
+        stranded = [task for id in self.unfinished_runs(cron) if self.is_stranded(task := self.model.tasks[id], cron)]
+        for task in stranded:
+            self.model.to_final(task, State.DEAD, "stranded")
         behind = [] if overlap == "allow" else self.unfinished_runs(cron)
-        is_queued = any(map(self.is_queued, behind))
+        is_queued = any(map(self.is_queued, behind)) and not (stranded and all(map(self.is_queued, behind)))
         if behind:
             tasks = [self.model.tasks[id] for id in behind]
             if overlap == "skip" or is_queued:

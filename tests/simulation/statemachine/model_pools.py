@@ -58,25 +58,20 @@ class Pools:
 
     def revive(self, id: bytes) -> None:
         code, crons = self._code_of(id), self.model.crons.crons
-        rivals = self._rivals({code: set(code.names)})
-        for cron in [crons[name] for name in code.names & crons.keys() if id in self.with_manifest]:
-            is_done = cron["next"] is not None and any((each["last_ms"] or 0) >= cron["next"] for each in rivals)
-            if cron["retired"] is not None and is_done and not cron["paused"]:
-                cron["missed"] += 1
-            else:
-                cron["retired"] = None
+        for name in code.names & crons.keys() if id in self.with_manifest else ():
+            crons[name]["retired"] = None  # The leader skips the runs that a rival has covered.
 
     def has_twin_run(self, name: str, time: int) -> bool:
         cron = self.model.crons.crons[name]
-        rivals = self._rivals({code: names for code, names in self.pools.items() if name in names}, needs_name=True)
+        rivals = self._rivals({code: names for code, names in self.pools.items() if name in names})
         return not cron["by_hand"] and any((each["plan"], each["last_ms"]) == (cron["plan"], time) for each in rivals)
 
     def _code_of(self, id: bytes) -> Code:
         session, names = self.model.sessions[id], frozenset(self.model.crons.declarations.get(id, ()))
         return Code(self.apps.get(id, ""), frozenset(session.types) - FEATURES, frozenset(session.queues), names)
 
-    def _rivals(self, own: dict[Code, set[str]], *, needs_name: bool = False) -> list[dict]:
-        pairs = [(code, each) for code in self.pools for each in own if (code.app and each.app) or not needs_name]
+    def _rivals(self, own: dict[Code, set[str]]) -> list[dict]:
+        pairs = [(code, each) for code in self.pools for each in own if code.app and each.app]
         names = {name for code, each in pairs if code.is_same_app(each) for name in self.pools[code]}
         return [cron for name, cron in self.model.crons.crons.items() if name in names.difference(*own.values())]
 

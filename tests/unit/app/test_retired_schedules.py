@@ -25,12 +25,12 @@ class Cluster:
     def __init__(self, broker):
         self.broker, self.runs = broker, []
 
-    def build(self, schedule, tasks=("bill", "mail"), expression="0 * * * *", app_name=None):
+    def build(self, schedule, tasks=("bill", "mail"), expression="0 * * * *", app_name=None, **options):
         app = App(name=app_name)
         for name in tasks:
             app.task(name=name)(lambda: self.runs.append(current().headers["tq-cron"]))
         if schedule is not None:
-            app.cron(expression, name=schedule)(app.tasks[tasks[0]])
+            app.cron(expression, name=schedule, **options)(app.tasks[tasks[0]])
         return app
 
     def start(self, schedule, *, for_s=120, queues=None, **code):
@@ -46,8 +46,8 @@ class Cluster:
     def list_retired(self):
         return [each.name for each in self.broker.client.crons() if each.retired_at is not None]
 
-    def list_findings(self):
-        return [row["state"] for row in self.tq("doctor")["findings"] if row["about"] == "schedule"]
+    def list_findings(self, about="schedule"):
+        return [row["state"] for row in self.tq("doctor")["findings"] if row["about"] == about]
 
     def tq(self, *arguments):
         return json.loads(run(nullcontext(self.broker.client), *arguments, "--output", "json").stdout)
@@ -112,6 +112,50 @@ def test_rollback_resumes_without_catching_up_and_keeps_the_pause(cluster, deplo
     deploy(cluster, [new], "old")
     assert (cluster.runs, cluster.list_retired()) == (["new", "new"], ["new"])
     assert cluster.runs_in(1) == ([] if is_paused else ["old"])
+
+
+RIVALS = {
+    "same times": ({"tasks": ["charge", "mail"]}, 1, 3),
+    "same task": ({"expression": "30 * * * *"}, 0, 4),
+    "nothing in common": ({"tasks": ["warm", "mail"], "expression": "30 * * * *"}, 4, 0),
+}
+
+
+@pytest.mark.parametrize(("rival", "caught_up", "missed"), RIVALS.values(), ids=RIVALS)
+def test_rollback_catches_up_on_each_run_or_reports_it(cluster, rival, caught_up, missed):
+    options = {"misfire": "all", "overlap": "allow"}
+    new = replace(cluster, [cluster.start("old", **options)], "new", **rival)
+    cluster.runs_in(3)
+    new.stop()
+    cluster.broker.client.pause_cron("new")
+    cluster.runs_in(1)
+    cluster.start("old", **options)
+    assert (cluster.runs.count("old"), cluster.broker.client.get_cron("old").missed) == (caught_up, missed)
+    assert cluster.list_findings("covered runs") == (["note"] if missed else [])
+    assert cluster.runs_in(1) == ["old"]
+
+
+RENAMES = {
+    "schedule": ("new", {}, False),
+    "task": ("old", {"tasks": ["charge", "mail"]}, False),
+    "schedule and task": ("new", {"tasks": ["charge", "mail"]}, True),
+    "schedule with an option": ("new", {"overlap": "queue"}, True),
+    "other times": ("new", {"tasks": ["charge", "mail"], "expression": "@yearly"}, False),
+    "other app": ("new", {"tasks": ["charge", "mail"], "app_name": "blog"}, False),
+}
+
+
+@pytest.mark.parametrize(("name", "code", "runs_twice"), RENAMES.values(), ids=RENAMES)
+def test_rename_that_runs_twice_fails_replay_and_doctor(cluster, monkeypatch, name, code, runs_twice):
+    code = {"app_name": "shop", **code}
+    cluster.start("old", app_name="shop")
+    monkeypatch.setitem(sys.modules, "next_release", module := ModuleType("next_release"))
+    module.app = cluster.build(name, **code)
+    result = run(nullcontext(cluster.broker.client), "replay", "next_release")
+    assert (result.exit_code, "name='old'" in result.stdout) == (runs_twice, runs_twice)
+    cluster.start(name, **code)
+    assert cluster.list_findings("double runs") == ["wrong"] * runs_twice
+    assert len(cluster.runs_in(1)) == (2 if runs_twice or code["app_name"] == "blog" else 1)
 
 
 @pytest.mark.parametrize("ending", ["stop", "kill"])
@@ -246,7 +290,7 @@ def test_replay_lists_the_schedules_that_the_code_drops(cluster, monkeypatch, ap
     monkeypatch.setitem(sys.modules, "next_release", module := ModuleType("next_release"))
     module.app = cluster.build("new", app_name="shop")
     result = run(nullcontext(cluster.broker.client), "replay", "next_release", "--output", "json")
-    dropped = [{"name": "old", "is_paused": is_paused}] if app_name == "shop" else []
+    dropped = [{"name": "old", "is_paused": is_paused, "runs_alongside": None}] if app_name == "shop" else []
     assert (result.exit_code, json.loads(result.stdout)["dropped_schedules"]) == (code, dropped)
 
 

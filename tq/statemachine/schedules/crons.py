@@ -13,7 +13,8 @@ Invariants:
   to search, and the leader supplies the result with CRON_MOVE.
 - The pause, the next run time and the last run belong to the schedule, so they survive a new definition.
 - A retired schedule (``pools.py``) does not run. Declaring, setting or resuming it ends that, like the end of a pause.
-- The default retries of a run do not block the next one (``next_run.py``).
+- The default retries of a run do not block the next one (``next_run.py``). Neither does a run of an earlier
+  definition that no worker can run (``stranded_runs.py``).
 - A run that must wait for earlier runs depends on them. That includes their retries, because a task that will be
   retried has not finished. There can be several earlier runs, because a manual run starts regardless of the others.
 
@@ -68,8 +69,9 @@ from tq.statemachine.commands import (
     Timer,
 )
 from tq.statemachine.durable import step_log
-from tq.statemachine.log_formats import NEXT_RUN_FORMAT, REMOVED_RUNS_FORMAT
+from tq.statemachine.log_formats import NEXT_RUN_FORMAT, REMOVED_RUNS_FORMAT, STRANDED_RUNS_FORMAT
 from tq.statemachine.schedules.schedule_spec import ScheduleSpec
+from tq.statemachine.schedules.stranded_runs import end_stranded
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import cancel
@@ -99,6 +101,19 @@ def _to_pause(fields: Iterable[Any]) -> Pause:
     return Pause(*fields)
 
 
+class Cover(NamedTuple):
+    """The period in which a rival (``pools.py``) may have done a retired schedule's work, and when that was noted."""
+
+    rival: str
+    first_ms: int
+    last_ms: int
+    noted_ms: int
+
+
+def _to_cover(fields: Iterable[Any]) -> Cover:
+    return Cover(*fields)
+
+
 @attrs.frozen
 class Schedule:
     """A stored schedule.
@@ -108,7 +123,8 @@ class Schedule:
         is_manual: Whether a user set the schedule, as opposed to an app declaring it.
         last_ids: The ID of the latest task, preceded by those that were unfinished when it was submitted.
         last_error: The error code if the latest run's task was rejected.
-        retired_ms: When a deploy removed the schedule from the code. It is stored only if it is set.
+        retired_ms: When a deploy removed the schedule from the code. It is stored only if it or ``cover`` is set.
+        cover: The latest period whose runs the leader counts as missed. It is stored only if it is set.
     """
 
     name: str
@@ -128,6 +144,7 @@ class Schedule:
     skipped: int = 0
     missed: int = 0
     retired_ms: int | None = None
+    cover: Cover | None = attrs.field(default=None, converter=attrs.converters.optional(_to_cover))
 
     @property
     def id(self) -> bytes:
@@ -213,7 +230,9 @@ def save(ctx: ApplyContext, previous: Schedule | None, schedule: Schedule) -> No
     _update_timer(ctx, previous, schedule)
     fields = [getattr(schedule, field.name) for field in attrs.fields(Schedule)]
     fields[1] = schedule.plan.to_map()  # The second field, `plan`, is stored as a map.
-    txn.put(Table.KEYS, keys.cron(schedule.id), cbor.dumps(fields[:-1] if schedule.retired_ms is None else fields))
+    while fields[-1] is None:  # Older formats lack the optional fields at the end.
+        fields.pop()
+    txn.put(Table.KEYS, keys.cron(schedule.id), cbor.dumps(fields))
 
 
 def _update_timer(ctx: ApplyContext, previous: Schedule | None, schedule: Schedule | None) -> None:
@@ -420,9 +439,12 @@ def tick(ctx: ApplyContext, command: CronTick) -> str | TqError:
         return existing
     schedule = attrs.evolve(existing, next_ms=command.next)
     overlap = existing.plan.overlap
+    has_ended_stranded = ctx.state_format >= STRANDED_RUNS_FORMAT and _end_stranded_runs(ctx, existing)
     earlier_runs = [] if overlap == "allow" else _unfinished_runs(ctx.txn, existing.last_ids)
     queued = [id for id in earlier_runs if _is_waiting_for_earlier_run(ctx.txn, id)]
     blocking = [id for id in earlier_runs if id not in queued]
+    if has_ended_stranded and not blocking:
+        queued = []  # The queued run is about to start.
     would_skip = overlap == "skip" or (overlap == "queue" and queued)
     may_end_runs = would_skip and ctx.state_format < NEXT_RUN_FORMAT
     if may_end_runs and blocking and all(_yields_to_next_run(ctx.txn, id) for id in blocking):
@@ -440,6 +462,17 @@ def tick(ctx: ApplyContext, command: CronTick) -> str | TqError:
     schedule, outcome, _error = _submit_run(ctx, schedule, command.id, command.time, earlier_runs)
     save(ctx, existing, schedule)
     return outcome
+
+
+def _end_stranded_runs(ctx: ApplyContext, schedule: Schedule) -> bool:
+    """End the runs that would block the due one although no worker can run them. Return whether there were any."""
+    plan = schedule.plan
+    if plan.overlap == "cancel" or not (ids := _unfinished_runs(ctx.txn, schedule.last_ids)):
+        return False
+    due = parse(ctx.manifests.preview(_keep_queue(ctx, schedule, plan.task)))
+    if plan.overlap != "allow":
+        return end_stranded(ctx, schedule.name, due, ids)
+    return due.unique is not None and end_stranded(ctx, schedule.name, due, ids, only_key=due.unique[0])
 
 
 def move_next_run(ctx: ApplyContext, command: CronMove) -> str | TqError:

@@ -62,6 +62,11 @@ class ScheduleSpec:
         _check_largest_run(schedule)
         return schedule
 
+    @property
+    def times(self) -> tuple[str, str]:
+        """The expression and its time zone."""
+        return self.expression, self.zone
+
     def to_map(self) -> dict[str, Any]:
         """Return the fields that differ from their defaults."""
         return {field.name: value for field in _FIELDS if (value := getattr(self, field.name)) != field.default}

@@ -23,7 +23,7 @@ from tq.statemachine.attempts.feature_queues import NEEDS_STEPS
 from tq.statemachine.commands import Timer
 from tq.statemachine.limits import limit_changes
 from tq.statemachine.limits.definitions import limit_id
-from tq.statemachine.schedules import crons
+from tq.statemachine.schedules import crons, pools
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.duplicates import scan_shared_keys
@@ -119,13 +119,15 @@ def _check_task(machine: StateMachine, type_: str, scope: QueueScope) -> Declara
 
 
 def scan_work_notes(machine: StateMachine, txn: ReadTxn, scope: QueueScope, now_ms: int) -> _Notes:
-    """Yield at most one note of each kind for each task type, about the queues in ``scope``."""
+    """Yield at most one note of each kind for each task type or schedule, about the queues in ``scope``."""
     coverage = _Coverage(machine, scope)
     reported: set[tuple[str, str]] = set()
     # Yielding after each cheap row would take so many turns that a busy broker could not respond in time.
     for notes, rows_per_item in (
         (_list_drops(machine, now_ms), _CHEAP_ROWS_PER_ITEM),
         (_check_schedule_workers(machine, txn, coverage), 1),
+        (_check_covers(txn, now_ms), _CHEAP_ROWS_PER_ITEM),
+        (_check_double_runs(txn), _CHEAP_ROWS_PER_ITEM),
         (_check_future_tasks(machine, txn, coverage), _CHEAP_ROWS_PER_ITEM),
         (_check_unique_keys(machine, txn), _CHEAP_ROWS_PER_ITEM),
     ):
@@ -182,6 +184,28 @@ def _check_schedule_workers(machine: StateMachine, txn: ReadTxn, coverage: _Cove
         if schedule.timer_ms is not None and not spec.promise and coverage.lacks(spec.queue, spec.type):
             yield DeclarationNote(kind="unserved_schedule", name=spec.type, queues=[spec.queue], schedule=schedule.name)
         yield None
+
+
+def _check_covers(txn: ReadTxn, now_ms: int) -> _Notes:
+    for schedule in crons.iter_all(txn):
+        if (cover := schedule.cover) is None or now_ms - cover.noted_ms >= DROP_AGE_MS_MAX:
+            yield None
+            continue
+        queues = [parse(each.plan.task).queue for each in (schedule, *crons.select(txn, cover.rival))]
+        period_ms = [cover.first_ms, cover.last_ms]
+        yield DeclarationNote(
+            kind="covered_runs", name=schedule.name, queues=queues, schedule=cover.rival, period_ms=period_ms
+        )
+
+
+def _check_double_runs(txn: ReadTxn) -> _Notes:
+    for pair in pools.scan_double_runs(txn):
+        if pair is None:
+            yield None
+            continue
+        old, new = sorted(pair, key=lambda each: each.created_ms)
+        queues = [parse(each.plan.task).queue for each in pair]
+        yield DeclarationNote(kind="double_runs", name=new.name, queues=queues, schedule=old.name)
 
 
 def _check_future_tasks(machine: StateMachine, txn: ReadTxn, coverage: _Coverage) -> _Notes:

@@ -143,16 +143,21 @@ def next_cron_command(schedule: Schedule, now_ms: int, id: bytes) -> CronTick | 
     # A new or resumed schedule stores only the time from which it applies, so compute its first run after that.
     if not schedule.is_next_known:
         return CronMove(schedule.name, schedule.revision, time_ms, times.next_after(time_ms), 0)
+    # The runs that a rival may have done are missed, whatever the misfire policy is.
+    cover = schedule.cover if schedule.cover is not None and time_ms <= schedule.cover.last_ms else None
+    until_ms = now_ms if cover is None else cover.last_ms
     # A schedule that is far behind jumps ahead without listing every missed run.
-    jump = times.skip_ahead(time_ms, now_ms, DUE_TIMES_PER_COMMAND)
+    jump = times.skip_ahead(time_ms, until_ms, DUE_TIMES_PER_COMMAND)
     if jump is not None:
         new_time_ms, skipped = jump
         return CronMove(schedule.name, schedule.revision, time_ms, new_time_ms, skipped)
     due_times = [time_ms]
     next_ms = times.next_after(time_ms)
-    while next_ms is not None and next_ms <= now_ms and len(due_times) < DUE_TIMES_PER_COMMAND:
+    while next_ms is not None and next_ms <= until_ms and len(due_times) < DUE_TIMES_PER_COMMAND:
         due_times.append(next_ms)
         next_ms = times.next_after(next_ms)
+    if cover is not None:
+        return CronMove(schedule.name, schedule.revision, time_ms, next_ms, len(due_times))
     # The list is sorted, so the missed runs are those before the start of the grace period.
     missed_count = bisect.bisect_left(due_times, now_ms - plan.grace_ms)
     has_timely_run = missed_count < len(due_times) or (next_ms is not None and next_ms <= now_ms)
