@@ -73,8 +73,8 @@ class OutboxStatus:
         if self.oldest * 1000 > LEASE_MS:
             if self.recent_relay is None:
                 lines.append(
-                    "No relay is sending the waiting tasks. To start one, run this command without `--status`. If one "
-                    "is running, check its log."
+                    "No relay is sending the waiting tasks. If one is running, check its log, because it may be "
+                    "waiting for the brokers. Otherwise, run this command without `--status` to start one."
                 )
             elif self.relay is None:
                 lines.append(f"Relay {self.recent_relay} is not sending the waiting tasks. Its log shows why.")

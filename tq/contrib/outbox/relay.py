@@ -338,11 +338,15 @@ class Relay:
             settled_count = self._send_batch()
             is_waiting_for_lease = settled_count is None and self._request_lease()
         except TqError as error:
+            size = self._batch_limit.size
             self._batch_limit.on_failure()
             self._broker_failures += 1
             if self._should_log(error.code):
                 log.warning(
-                    "cannot send outbox rows to the brokers: %s. %s. Retrying", error.message, self._describe_backlog()
+                    "cannot send outbox rows to the brokers: %s. %s. Retrying%s",
+                    error.message.removesuffix("."),
+                    self._describe_backlog(),
+                    " with smaller batches, which needs no other `timeout`" if self._batch_limit.size < size else "",
                 )
             backoff_s: float = 0.1 * 2 ** min(self._broker_failures, 10)
             return min(BACKOFF_S_MAX, backoff_s if error.retry_after is None else error.retry_after)
