@@ -165,6 +165,7 @@ SENTENCES: Final = {
     "dead.futile": "dead: attempt {attempt} failed, and another attempt would fail in the same way{reason:|: {reason}}",
     "dead.as_promise": "dead: this promise was completed with an error",
     "dead.poison": "dead: the worker running it crashed or lost its lease {crashes:0 times|once|{crashes} times}",
+    "dead.stranded": "dead: its schedule has changed, and no connected worker could run it before the next run was due",
     "dead.unmet": "dead: it was waiting for a task that did not complete",
     "dead.deadline": "dead: its deadline passed {progress}",
     # What a retry would do
@@ -287,7 +288,7 @@ ADVICE: Final = {
     "ends_before_due": Remedy("`expires_in` and `deadline` include delays, so submit the task with a longer limit"),
     "bad_arguments": Remedy(
         "correct the submitter's arguments, and run the task again. It fails once one worker process has rejected it "
-        "for five minutes"
+        "for five minutes, or for a day if it has an unknown parameter or field"
     ),
     "no_celery_worker": Remedy("start a Celery worker that has this task. Otherwise, the task fails in a few minutes"),
     "snoozed": Remedy("a snooze uses no attempt, so it repeats until the cause of this error is gone"),
@@ -300,6 +301,7 @@ ADVICE: Final = {
     ),
     "dead.permanent": Remedy("the error is permanent, so fix its cause before you retry the task"),
     "dead.futile": Remedy("fix the cause of the error, then retry the task. It resumes where it stopped"),
+    "dead.stranded": Remedy("if its work is still needed, start a worker of its release before you retry the task"),
     "dead.unmet": Remedy("a dependency did not complete. Retrying this task also retries that dependency"),
     "chord": Remedy(
         "if this task's Celery chord has already failed, a retry does not start its body, {body}. Send the chord "

@@ -367,6 +367,8 @@ def _check_dead(inquiry: Inquiry, task: Task) -> Clause:
             return clause("dead.futile" if is_futile else "dead.permanent", attempt=task.attempt, reason=reason)
         case Reason.POISON:
             return clause("dead.poison", crashes=task.crashes)
+        case Reason.STRANDED:
+            return clause("dead.stranded")
         case Reason.UNMET:
             return clause("dead.unmet")
     return clause("dead.deadline", progress=_find_progress(task, inquiry.facts, history.DEADLINE))
