@@ -25,12 +25,14 @@ from typing import Any, Final
 import attrs
 
 from tq.attempt.outcomes import outcome_of_error
+from tq.attempt.timed_try import TIMED_TRY, TimedTry
 from tq.calls.effects import Effect, Effects
 from tq.client.specs import encode_retry
 from tq.client.task_records import Retry, with_short_default
 from tq.client.validation import duration_ms
+from tq.durable.context import CURRENT
 from tq.durable.open_steps import track_abandoned_thread
-from tq.durable.operations.effects import flush_step_log
+from tq.durable.operations.effects import async_sleep, flush_step_log
 from tq.durable.operations.keys import digest
 from tq.durable.operations.sleep import wait_until
 from tq.durable.operations.step_call import StepCall
@@ -48,7 +50,7 @@ from tq.util.libraries import list_hooks
 from tq.util.running_task import CURRENT_TRY
 from tq.util.units import Seconds
 from tq.util.warn_once import OnceLogger
-from tq.verdicts import Stopped
+from tq.verdicts import Stopped, parts_of
 lazy from tq.attempt.interrupt import interrupt, release_leaked_locks
 
 MESSAGE_CHARS_MAX: Final = 1_000  # Of the error message that is stored with a failed try.
@@ -201,6 +203,9 @@ def _record_failed_try(call: StepCall, policy: TryPolicy, failed_tries: int, err
 #
 # A coroutine is cancelled. A blocking call cannot be, so a ``def`` step with a time limit runs in a thread of its own.
 # When the limit expires, that thread is abandoned, and receives ``Stopped`` as soon as it runs Python code again.
+#
+# The programs that the try has started are ended too. The error is raised only when they have exited, so that the next
+# try does not overlap them.
 
 
 POLL_S: Final = 0.05  # The worker can interrupt the waiting thread only between two waits.
@@ -215,6 +220,37 @@ def _timeout_error(name: str, timeout_ms: int) -> TimeoutError:
 
 async def await_with_timeout(function: Callable[[], Awaitable[Any]], name: str, timeout_ms: int) -> Any:
     """Await the function on trio or asyncio. Cancel it and raise ``TimeoutError`` if it takes too long."""
+    timed_try = TimedTry(timeout_ms)
+    token = TIMED_TRY.set(timed_try)
+    try:
+        value = await _await_or_cancel(function, name, timeout_ms)
+    except BaseException as error:
+        timed_try.close()
+        parts, context = list(parts_of(error)), CURRENT.get(None)
+        if (context is not None and context.cancelled) or not all(isinstance(e, Exception | Stopped) for e in parts):
+            raise
+        await _await_programs(timed_try)
+        # Code that the cancellation has not reached sees the end of its program instead.
+        is_stopped = timed_try.has_expired and any(isinstance(part, Stopped) for part in parts)
+        if is_stopped or (timed_try.has_cut_short and not isinstance(error, TimeoutError)):
+            raise _timeout_error(name, timeout_ms) from error
+        raise
+    finally:
+        with suppress(ValueError):  # The garbage collector closes an abandoned coroutine in another context.
+            TIMED_TRY.reset(token)
+    timed_try.close()
+    await _await_programs(timed_try)
+    if timed_try.has_cut_short:  # The result may reflect a program's partial work.
+        raise _timeout_error(name, timeout_ms)
+    return value
+
+
+async def _await_programs(timed_try: TimedTry) -> None:
+    while timed_try.is_ending_programs:
+        await async_sleep(POLL_S)
+
+
+async def _await_or_cancel(function: Callable[[], Awaitable[Any]], name: str, timeout_ms: int) -> Any:
     # The running library is already imported, so take it from `sys.modules` instead of importing both.
     if current_loop_library() == "trio":
         with sys.modules["trio"].move_on_after(timeout_ms / 1000):
@@ -243,7 +279,8 @@ def call_with_timeout(function: Callable[[], Any], name: str, timeout_ms: int, n
     """
     for hooks in list_hooks():
         function = hooks.wrap_for_thread(function, is_step=True)
-    thread, clock = _StepThread(function, now_ms), RealClock()
+    with TIMED_TRY.set(timed_try := TimedTry()):
+        thread, clock = _StepThread(function, now_ms), RealClock()
     deadline_ms = clock.monotonic_ms() + timeout_ms
 
     def wait() -> None:
@@ -262,6 +299,7 @@ def call_with_timeout(function: Callable[[], Any], name: str, timeout_ms: int, n
         if is_abandoned := thread.abandon():
             track_abandoned_thread(thread)
     if is_abandoned or thread.elapsed_ms > timeout_ms:
+        timed_try.expire()
         # If too many abandoned threads are still blocked, wait, so that retries cannot start ever more threads.
         while thread in _abandoned and len(_abandoned) > ABANDONED_THREADS_MAX:
             thread.finished.wait(POLL_S)

@@ -37,12 +37,13 @@ def lead_new_group() -> None:
 def signal_group(leader_pid: int, number: int, attempt: AttemptInfo | None = None) -> bool:
     """Send a signal to all processes in a group, and return whether any received it.
 
-    With ``attempt``, the programs of the child's other attempts are spared.
+    With ``attempt``, the programs of the child's other attempts are spared. So are its own if it was not stopped, as
+    when only a step has timed out.
     """
     if attempt is not None:
         with suppress(OSError):  # No descriptor is free to read /proc.
             members = list_members([leader_pid]).keys()
-            if spared := members & find_programs_of_others([attempt]):
+            if spared := members & find_programs_of_others([attempt] if attempt.cancelled else []):
                 send_signal(targets := set(filter(is_running, members - spared)), number)
                 return bool(targets)
     try:

@@ -5,7 +5,9 @@ import signal
 import subprocess
 import sys
 import threading
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Final
 
 import attrs
@@ -13,6 +15,7 @@ lazy import psutil
 
 from tq.attempt.logger import get_log
 from tq.attempt.outcomes import GroupSignalled
+from tq.attempt.timed_try import TIMED_TRY, TimedTry
 from tq.system import RealClock
 from tq.util.interrupt_safe import Event
 from tq.util.running_task import CURRENT_STEP
@@ -41,6 +44,7 @@ class Program:
     Attributes:
         signal_count: The witness's count at the program's start.
         step: The step that has started the program, or None.
+        timed_try: The try whose timeout ends the program, or None.
         is_shielded: Whether the program may have left the process group, or may ignore its signals.
         is_cut_short: Whether tq has ended the program.
     """
@@ -48,9 +52,16 @@ class Program:
     mark: str
     signal_count: int
     step: object
+    timed_try: TimedTry | None
     is_shielded: bool = False
     is_cut_short: bool = False
     popen: subprocess.Popen[Any] | None = None  # `os.system` has none.
+
+    @property
+    def stops_caller(self) -> bool:
+        """Whether the caller must not continue. A step's timeout stops only that try, and not the attempt."""
+        has_timed_out = self.timed_try is not None and self.timed_try.has_cut_short
+        return self.is_cut_short and (not has_timed_out or TIMED_TRY.get() is self.timed_try)
 
 
 class AttemptPrograms:
@@ -73,7 +84,13 @@ class AttemptPrograms:
             if earlier.context.id == self.context.id and earlier.context.fence != self.context.fence:
                 kill_programs(earlier.context)
         signal_count = self._witness.start_counting()
-        program = Program(self._current_mark, signal_count, CURRENT_STEP.get(), is_shielded)
+        mark, timed_try = self._current_mark, TIMED_TRY.get()
+        if timed_try is None or timed_try.has_expired or isinstance(sys.exception(), Stopped):
+            timed_try = None  # The timeout must not end the step's own cleanup.
+        else:
+            mark = marks.add_try(mark, timed_try.number)
+            timed_try.on_expiry(partial(self._end_try, timed_try))
+        program = Program(mark, signal_count, CURRENT_STEP.get(), timed_try, is_shielded)
         self._programs.append(program)
         return program
 
@@ -84,8 +101,11 @@ class AttemptPrograms:
     def on_started(self, program: Program, popen: subprocess.Popen[Any]) -> None:
         program.popen = popen
         marks.remember(popen.pid, program.mark)
-        if program.mark != self._current_mark:  # The attempt was stopped before the program could be found.
+        # The attempt or the try may have been stopped before the program could be found.
+        if marks.without_try(program.mark) != self._current_mark:
             self._end_in_thread(program.mark, 0)
+        elif program.timed_try is not None and program.timed_try.has_expired:
+            self._end_try(program.timed_try)
 
     def find(self, popen: subprocess.Popen[Any]) -> Program | None:
         return next((each for each in list(self._programs) if each.popen is popen), None)
@@ -103,14 +123,14 @@ class AttemptPrograms:
     def on_exited(self, program: Program, status: int) -> None:
         """Raise ``Stopped`` if the handler must not continue after this exit."""
         self.forget(program)
-        if program.is_cut_short:
+        if program.stops_caller:
             stop_unless_unwinding()
-        elif status != 0 or not program.is_shielded:
+        elif not program.is_cut_short and (status != 0 or not program.is_shielded):
             self._stop_if_signalled([program])
 
     def __call__(self) -> None:
         step = CURRENT_STEP.get()
-        if any(each.is_cut_short and each.step is step for each in list(self._programs)):
+        if any(each.stops_caller and each.step is step for each in list(self._programs)):
             stop_unless_unwinding()
         self._check_signals()
 
@@ -176,16 +196,26 @@ class AttemptPrograms:
         elif self.context.step_log is None:  # Otherwise a step may still be running.
             self._programs.clear()  # The context is part of a reference cycle, which would keep their pipes open.
 
+    def _end_try(self, timed_try: TimedTry) -> None:
+        with self._reporting_errors():
+            self._end([marks.add_try(mark, timed_try.number) for mark in marks.list_marks(self.context)], timed_try)
+
+    @contextmanager
+    def _reporting_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:  # No descriptor is free to read /proc.
+            get_log().warning("cannot end a task's subprocesses", id=self.context.id, error=str(error))
+
     def _end_in_thread(self, mark: str, delay_s: float) -> None:
         selected = [mark]
 
         def end() -> None:
             try:
-                marks.find_programs(selected)  # A handler that kills a shell would hide the shell's children.
-                self._has_handler_ended.wait(delay_s)
-                self._end(selected)
-            except OSError as error:  # No descriptor is free to read /proc.
-                get_log().warning("cannot end a task's subprocesses", id=self.context.id, error=str(error))
+                with self._reporting_errors():
+                    marks.find_programs(selected)  # A handler that kills a shell would hide the shell's children.
+                    self._has_handler_ended.wait(delay_s)
+                    self._end(selected)
             finally:
                 del _ending[thread]
 
@@ -197,25 +227,25 @@ class AttemptPrograms:
             del _ending[thread]
             self.send_signal(marks.find_programs(selected), signal.SIGKILL)
 
-    def _end(self, selected: list[str]) -> None:
+    def _end(self, selected: list[str], timed_try: TimedTry | None = None) -> None:
         signalled: set[int] = set()
         for poll in range(TERMINATE_POLLS + KILL_POLLS):
             if not (running := marks.find_programs(selected)):
                 return
             if poll == 0:
                 hint = "to keep a program running, start it with `start_new_session=True`."
-                event = "ending the subprocesses of a stopped task"
+                event = f"ending the subprocesses of a {'stopped task' if timed_try is None else 'timed-out step'}"
                 get_log().info(event, id=self.context.id, pids=sorted(running), hint=hint)
             if poll < TERMINATE_POLLS:
-                self.send_signal(running - signalled, signal.SIGTERM)
+                self.send_signal(running - signalled, signal.SIGTERM, timed_try)
             else:
-                self.send_signal(running, signal.SIGKILL)
+                self.send_signal(running, signal.SIGKILL, timed_try)
             signalled |= running
             Event().wait(POLL_S)
 
-    def send_signal(self, pids: set[int], number: int) -> None:
+    def send_signal(self, pids: set[int], number: int, timed_try: TimedTry | None = None) -> None:
         if pids:
-            self.has_cut_short = True
+            (timed_try or self).has_cut_short = True
             hit = {mark for pid, mark in marks.read_marks().items() if pid in pids}
             for program in list(self._programs):
                 program.is_cut_short |= program.mark in hit

@@ -3,6 +3,8 @@
 A *mark* names an attempt. Its programs inherit the mark in an environment variable, which outlasts their parent. Some
 programs hide or replace their environment, so a process also has the mark under which it was started or last found,
 or else that of its parent. A process that has left the session has no mark.
+
+In a step that has a ``timeout``, the mark has a suffix that identifies the try.
 """
 
 import os
@@ -34,8 +36,15 @@ def list_marks(attempt: AttemptInfo) -> list[str]:
     return [mark_of(attempt), mark_of(attempt, is_cleanup=True)]
 
 
-def remember(pid: int, mark: str) -> None:
+def add_try(mark: str, number: int) -> str:
+    return f"{mark}/{number}"
 
+
+def without_try(mark: str) -> str:
+    return mark.partition("/")[0]
+
+
+def remember(pid: int, mark: str) -> None:
     with suppress(psutil.Error):  # The process has exited.
         _State.remembered[pid] = psutil.Process(pid), mark
     if len(_State.remembered) >= _State.prune_at:
@@ -46,8 +55,12 @@ def remember(pid: int, mark: str) -> None:
 
 
 def find_programs(marks: Collection[str]) -> set[int]:
-    """Return the running processes that have one of these marks."""
-    found = {pid: mark for pid, mark in read_marks().items() if mark in marks and is_running(pid)}
+    """Return the running processes that have one of these marks. An attempt's mark includes those of its tries."""
+    found = {
+        pid: mark
+        for pid, mark in read_marks().items()
+        if (mark in marks or without_try(mark) in marks) and is_running(pid)
+    }
     for pid, mark in found.items():
         remember(pid, mark)
     return set(found)
@@ -56,7 +69,7 @@ def find_programs(marks: Collection[str]) -> set[int]:
 def find_programs_of_others(attempts: Iterable[AttemptInfo]) -> set[int]:
     """Return the processes that belong to any attempt but these."""
     ignored = {WITNESS, *(mark for attempt in attempts for mark in list_marks(attempt))}
-    return {pid for pid, mark in read_marks().items() if mark not in ignored}
+    return {pid for pid, mark in read_marks().items() if without_try(mark) not in ignored}
 
 
 def read_marks() -> dict[int, str]:

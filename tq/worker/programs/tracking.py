@@ -16,6 +16,7 @@ from functools import partial, wraps
 from typing import Any, Final
 
 from tq.attempt.state import LAZY_INIT_LOCK
+from tq.attempt.timed_try import TIMED_TRY, TimedTry
 from tq.runtime.environment import read_inherited_environment
 from tq.util.event_loop import current_loop_library
 from tq.worker.context import CURRENT, AttemptContext
@@ -26,7 +27,7 @@ from tq.worker.programs.witness_client import WitnessClient
 ENV_POSITION: Final = 10  # Among the arguments of `Popen`.
 ARGUMENT_BYTES_MAX: Final = 128 * 1024  # The limit of Linux for one argument of a program.
 _JOB: Final[ContextVar[tuple[AttemptContext, bool] | None]] = ContextVar("tq_job", default=None)
-"""The attempt that has submitted the running job of a thread pool, and whether it had already been stopped."""
+"""The attempt that has submitted the running job of a thread pool, and whether the submitter was already stopped."""
 
 
 @contextmanager
@@ -171,18 +172,27 @@ class _Tracker:
     def wrap_submit(self, original: Callable[..., Future[Any]]) -> Callable[..., Future[Any]]:
         def submit(pool: ThreadPoolExecutor, function: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
             if (context := self._find_attempt()) is not None and not _pickles_jobs(pool):
-                function = partial(_run_job, (context, _is_stopped(context)), function)
+                function = partial(_run_job, (context, _is_stopped(context)), TIMED_TRY.get(), function)
             return original(pool, function, *args, **kwargs)
 
         return submit
 
 
 def _is_stopped(context: AttemptContext) -> bool:
-    return context.cancelled or context.verdict is not None
+    """Return whether the attempt is stopped, or the calling step has timed out."""
+    timed_try = TIMED_TRY.get()
+    return context.cancelled or context.verdict is not None or (timed_try is not None and timed_try.has_expired)
 
 
-def _run_job(job: tuple[AttemptContext, bool], function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    with _JOB.set(job):
+def _run_job(
+    job: tuple[AttemptContext, bool],
+    timed_try: TimedTry | None,
+    function: Callable[..., Any],
+    /,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
+    with _JOB.set(job), TIMED_TRY.set(timed_try):
         return function(*args, **kwargs)
 
 

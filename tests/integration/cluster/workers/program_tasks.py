@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from multiprocessing import get_context
 from pathlib import Path
@@ -22,6 +22,7 @@ import tq
 
 app = tq.App(runtime="asyncio")
 QUEUE = os.environ.get("RESTART_RIG", "default")
+STEP_TIMEOUT_S = 2
 SCRIPT = "echo $$ >> {0}.started; until [ -e {0}.released ]; do sleep 0.3; done"
 
 
@@ -78,7 +79,11 @@ def start(name: str) -> None:
 
 async def astart(name: str) -> None:
     with observed(name):
-        if name.startswith("trio"):
+        if name.startswith("blocking"):
+            WAYS["run"](name)
+        elif name.startswith("trio_thread"):
+            await trio.to_thread.run_sync(WAYS["run"], name)
+        elif name.startswith("trio"):
             await trio.run_process(command(name), check=False)
         else:
             await (run_on_asyncio(name) if name.startswith("asyncio") else asyncio.to_thread(WAYS["run"], name))
@@ -88,6 +93,50 @@ app.task(name="thread", queue=QUEUE)(start)
 app.task(name="process", queue=QUEUE, executor="process")(start)
 app.task(name="asyncio", queue=QUEUE)(astart)
 app.task(name="trio", queue=QUEUE, runtime="trio")(astart)
+
+
+def is_alive(pid: str) -> bool:
+    with suppress(psutil.NoSuchProcess):
+        return psutil.Process(int(pid)).status() != psutil.STATUS_ZOMBIE
+    return False
+
+
+def start_sibling(name: str) -> None:
+    subprocess.Popen(command(f"{name}.sibling"))
+
+
+@contextmanager
+def timing_out(name: str, outcomes: list[str]):
+    """Note whether the step has timed out, and whether its program was still running then."""
+    try:
+        yield
+    except TimeoutError:
+        pids = Path(f"{name}.started").read_text().split() if Path(f"{name}.started").exists() else []
+        outcomes.append("overlap" if any(map(is_alive, pids)) else "timeout")
+
+
+def time_out(name: str) -> list[str]:
+    tq.step(timeout=600)(start_sibling)(name)
+    with timing_out(name, outcomes := []):
+        tq.step(timeout=STEP_TIMEOUT_S)(start)(name)
+    return outcomes
+
+
+async def atime_out(name: str) -> list[str]:
+    await tq.step(name="sibling", timeout=600)(astart_sibling)(name)
+    with timing_out(name, outcomes := []):
+        await tq.step(timeout=STEP_TIMEOUT_S)(astart)(name)
+    return outcomes
+
+
+async def astart_sibling(name: str) -> None:
+    start_sibling(name)
+
+
+app.durable_task(name="thread_step", queue=QUEUE)(time_out)
+app.durable_task(name="process_step", queue=QUEUE, executor="process")(time_out)
+app.durable_task(name="asyncio_step", queue=QUEUE)(atime_out)
+app.durable_task(name="trio_step", queue=QUEUE, runtime="trio")(atime_out)
 
 
 async def probe(name: str) -> None:

@@ -97,6 +97,20 @@ def test_cancellation_ends_only_the_programs_of_its_attempt(rig: Rig, host: str)
         assert (rig.client.get(id).state, len(rig.pids("group"))) == ("completed", 1)
 
 
+def test_step_timeout_ends_only_the_programs_of_its_try(rig: Rig) -> None:
+    rig.start_host("worker")
+    cases = CASES["worker"] | {"trio_thread": "trio", "blocking": "asyncio"}
+    ids = {name: rig.submit(f"{type_}_step", name) for name, type_ in cases.items()}
+    infos = {name: rig.client.wait(id, WAIT_S) for name, id in ids.items()}
+    outcomes = {name: info.error or json.loads(info.result) for name, info in infos.items()}
+    assert outcomes == {name: ["timeout"] for name in cases}
+    siblings = {f"{name}.sibling" for name in cases}
+    started = rig.list_with("started") - siblings  # On a busy machine, a step can time out before its program starts.
+    eventually("only the siblings are left", lambda: rig.list_running() == siblings, rig.worker, WAIT_S)
+    eventually("the steps have cleaned up", lambda: rig.list_with("cleaned") >= started, rig.worker, WAIT_S)
+    assert rig.list_with("continued") == set()
+
+
 @pytest.mark.parametrize(("host", "number"), [("worker", signal.SIGTERM), ("embedded", signal.SIGINT)])
 def test_task_returns_if_a_signal_to_the_group_has_hit_its_program(rig: Rig, host: str, number: int) -> None:
     rig.start_host(host)
