@@ -4,6 +4,7 @@ from contextlib import contextmanager
 
 from tests.simulation.combination.program import MAIN
 from tests.simulation.combination.setup import Release
+from tq.durable.replay.matching import AMBIGUOUS_THREADS
 
 FORTY_DAYS_S = 40 * 86_400  # Longer than every default retention period.
 
@@ -48,6 +49,9 @@ def add_defaults(driver):
 
 
 def use_recorded(driver, divergence):
+    if AMBIGUOUS_THREADS in divergence.detail:
+        roll_back(driver, divergence)
+        return
     call = divergence.recorded if divergence.recorded in divergence.held else None
     driver.client.resolve(driver.handle.id, "use-recorded", call=call)
 

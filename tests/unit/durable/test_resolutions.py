@@ -1,7 +1,9 @@
 """Each resolution of a pause works with each kind of operation, or is visibly not applied."""
 
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from contextvars import copy_context
 from typing import Any
 
 import pytest
@@ -89,6 +91,28 @@ def test_use_recorded_reuses_the_result_and_its_compensation(kind: str) -> None:
     with deploy(lambda r: CALLS[kind](r, 1), lambda r: CALLS[kind](r, 2)) as task:
         undos = [] if kind in ("child", "first") else [("undo", 1)]
         assert task.resolve("use-recorded") == [("do", 1), ("value", 1), *undos]
+
+
+def in_threads(*functions: Callable[[], Any]) -> list[Any]:
+    with ThreadPoolExecutor(len(functions)) as pool:
+        return [job.result() for job in [pool.submit(copy_context().run, function) for function in functions]]
+
+
+def test_use_recorded_does_not_guess_between_threads() -> None:
+    def body(offset: int) -> Callable[[Release], Any]:
+        return lambda r: in_threads(lambda: r.step(1 + offset), lambda: r.step(2 + offset))
+
+    with deploy(body(0), body(10)) as task:
+        assert sorted(task.resolve("use-recorded")) == [("do", 1), ("do", 2)]
+        assert "several threads" in task.handle.status().divergence.message
+
+
+def test_use_recorded_finds_the_thread_by_its_previous_step() -> None:
+    def body(offset: int) -> Callable[[Release], Any]:
+        return lambda r: in_threads(lambda: r.step(r.step(1) + offset), lambda: r.step(r.step(2) + offset))
+
+    with deploy(body(10), body(20)) as task:
+        assert ("value", [11, 12]) in task.resolve("use-recorded", "use-recorded")
 
 
 @pytest.mark.parametrize("kind", ["step", "child with undo"])

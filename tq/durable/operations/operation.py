@@ -335,6 +335,8 @@ class DurableOperation(Call):
         while self.entry is None and self._sequencer.matcher.is_taken(self.key):
             self.key = occurrence_key(self._first_key, step_log.count_call(self._first_key, None))
             step_log.match(self, self._branch.task)
+        if step_log.history.assigned_calls:
+            self.is_in_thread = current_loop_library() is None and not step_log.is_main_branch()
         if is_step:
             PREVIOUS_STEP_KEY.set(self.key)
             step_log.is_in_prelude = False

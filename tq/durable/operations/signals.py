@@ -335,6 +335,8 @@ def send(signal: SignalInterface, to: Receiver, value: Any, idempotency_key: str
         return to_text(id)
     operation = create_operation(context, name, fingerprint)
     operation.arguments = ((to, value), {})
+    if not isinstance(to, TaskNode | Unique):
+        operation.receiver = to_bytes("to", to)
     return to_text((yield from _send_durably(operation, request, idempotency_key)))
 
 

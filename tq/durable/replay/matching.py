@@ -25,6 +25,10 @@ UNUSABLE_RECORD: Final = (
     "`use-recorded` was not applied, because the record is from another kind of call, or its winner cannot be found "
     "among the candidates of `first`. Deploy matching code, or use `run-new` and then `skip`"
 )
+AMBIGUOUS_THREADS: Final = (
+    "`use-recorded` was not applied, because several threads hold such a call, and tq cannot tell which of them the "
+    "record belongs to. Deploy matching code or a fallback worker"
+)
 
 
 class Call:
@@ -40,6 +44,8 @@ class Call:
         has_effect: Whether this is a step, a submission or a sent signal, and not only a wait.
         is_bare: Whether this is a step without arguments, which only the previous step identifies.
         has_undo: Whether this is a step with a compensation.
+        is_in_thread: Whether another thread than the function's has made the call, so that its ordinal is arbitrary.
+        receiver: The ID of the task to which the call sends a signal, if the call names one.
         returns_none: Whether the call's result is known to be None.
         awaits_ending: Whether the task is unwinding, and the call may be the one to cancel (``unwinding.py``).
         is_spared: Whether such a call is in a running cleanup block, which the cancellation must not interrupt.
@@ -63,6 +69,8 @@ class Call:
     has_effect = False
     is_bare = False
     has_undo = False
+    is_in_thread = False
+    receiver = b""
     returns_none = False
     awaits_ending = False
     is_spared = False
@@ -253,7 +261,7 @@ class Matcher:
         """Return whether no earlier run is known to have made this call."""
         return call.entry is None and call.key not in self.attempt_history.retried
 
-    def apply_resolution(self, held: Collection[Call]) -> Call | None:
+    def apply_resolution(self, held: Collection[Call], *, is_stalled: bool) -> Call | None:
         """Apply an operator's decision about a task that paused because its code no longer matched its step history.
 
         ``held`` lists the calls that are waiting because they match no history entry. For the entry at which the task
@@ -262,7 +270,8 @@ class Matcher:
         - Let a call run as a new step (``run_permissions``).
         - Give a call the entry's recorded outcome (``assigned_calls``).
 
-        Return the call that the decision names, or None if no decision applies.
+        Return the call that the decision names, or None if no decision applies. ``is_stalled`` means that the
+        function's threads have had time to make their calls.
         """
         history = self._history
         if not history.assigned_calls and not history.run_permissions:
@@ -289,14 +298,36 @@ class Matcher:
             if calls and entry.number in history.unconfirmed_assignments:
                 calls = [call for call in calls if (call.can_use or partial(_can_continue, call))(assigned)]
                 self.rejection = "" if calls else UNUSABLE_RECORD
-            # Several waiting calls can have that name. Prefer one that follows the same step as the recorded call did,
-            # and then one that has the same position among the run's calls.
-            if calls:
-                record = assigned.first_record
-                call = min(calls, key=lambda call: (call.after != record.after, call.ordinal != record.ordinal))
+            if calls and (call := self._choose_assignee(calls, entry, assigned, is_stalled=is_stalled)):
                 self._bind(call, assigned.step.key)
                 return call
         return None
+
+    def _choose_assignee(self, calls: list[Call], entry: Entry, assigned: Entry, *, is_stalled: bool) -> Call | None:
+        """Return the call that is to receive an assigned entry, or None if that cannot be decided, or not yet.
+
+        An assignment has only a name. The best call follows the same step as the recorded one and has its receiver.
+        Among equals, the position in the run's calls decides. Threads arrive in any order, so they must be awaited
+        instead, and two equal ones could receive each other's outcomes.
+        """
+        record, ids = assigned.first_record, assigned.step.ids
+
+        def differences(call: Call) -> tuple[bool, bool]:
+            return call.after != record.after, bool(
+                call.is_in_thread and call.receiver and ids
+            ) and call.receiver not in ids
+
+        best = min(calls, key=lambda call: (differences(call), call.ordinal != record.ordinal))
+        if not best.is_in_thread:
+            return best
+        # The task has continued after a confirmed assignment, so its replays must not be rejected.
+        is_confirmed = entry.number not in self._history.unconfirmed_assignments
+        if is_confirmed:
+            return best if is_stalled or not any(differences(best)) else None
+        if sum(differences(call) == differences(best) for call in calls) > 1:
+            self.rejection = AMBIGUOUS_THREADS
+            return None
+        return best if is_stalled else None
 
     # ---- Queries -------------------------------------------------------------------------------------
 

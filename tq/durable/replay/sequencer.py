@@ -513,7 +513,7 @@ class Sequencer:
                 return self._deliver_recorded(waiter)
             if self._held_new_calls:
                 # A held call may still turn out to reuse a failed attempt's result. Otherwise all of them start.
-                return (matcher.has_unused_entries and self._match_held()) or self._start_held_calls()
+                return (matcher.has_unused_entries and self._match_held(is_stalled=True)) or self._start_held_calls()
         idle, self._idle_waiters = [waiter for waiter in self._idle_waiters if waiter.is_waiting], []
         for waiter in idle:
             self._resume(waiter)
@@ -567,13 +567,13 @@ class Sequencer:
         if not self.is_verifying_code and call.entry is not None and call.entry.failed_attempt is not None:
             self._step_log.note_end_in_next_record(call.key)
 
-    def _match_held(self) -> bool:
+    def _match_held(self, *, is_stalled: bool = False) -> bool:
         """Try to resume a held call, and return whether one was resumed.
 
         An operator's decision about the mismatch (a resolution) applies first. Otherwise, a call may match an entry
         that was recorded at the same place in the code with other arguments.
         """
-        call = self.matcher.apply_resolution(self._held_new_calls)
+        call = self.matcher.apply_resolution(self._held_new_calls, is_stalled=is_stalled)
         call = call or next((call for call in self._held_new_calls if self.matcher.match_same_place(call)), None)
         if call is None:
             return False
@@ -625,6 +625,11 @@ class Sequencer:
             if relax_after_ms > available_ms:
                 relax_after_ms = min(max(PATIENCE_MS, available_ms // 2), available_ms)
             pause_after_ms = min(pause_after_ms, available_ms)
+        if self._step_log.history.assigned_calls and any(call.is_in_thread for call in self._held_new_calls):
+            if not self._has_waited(min(PATIENCE_MS, relax_after_ms), waited_ms):
+                return False
+            if self._match_held(is_stalled=True):
+                return True
         if not self._is_order_relaxed and not self._has_waited(relax_after_ms, waited_ms):
             return False
         call = self.matcher.match_same_call(self._held_new_calls)
