@@ -29,12 +29,12 @@ def is_in_durable_function() -> bool:
     return step_log is not None and REPLAYED_STEP_LOG.get() is step_log and CURRENT_STEP.get() is None
 
 
-def is_hypothetical() -> bool:
-    """Return whether the caller is a task function on a path that only tq's rehearsal of an error has caused."""
+def omit_rehearsed_write() -> bool:
+    """Return whether the caller must omit its write, because only tq's rehearsal of an error has led to it."""
     step_log = OWN_STEP_LOG.get()
     if step_log is None or step_log.context is not CURRENT_CONTEXT.get(None) or CURRENT_STEP.get() is not None:
         return False
-    return bool(step_log.is_hypothetical)
+    return bool(step_log.omit_write())
 
 
 @contextmanager

@@ -396,6 +396,62 @@ def test_rehearsal_cancels_no_other_task(body):
     assert ("ship" in shop.log) == (body is not cancels_for_real)
 
 
+WRITES = {
+    "submit": lambda shop, ship, child: shop.app.client.submit("ship", ship.spec().payload),
+    "submit_spec": lambda shop, ship, child: shop.app.client.submit_spec(ship.spec()),
+    "submit_many": lambda shop, ship, child: shop.app.client.submit_many([ship.spec()]),
+    "signal": lambda shop, ship, child: shop.app.client.signal(child.id, "go", b""),
+    "publish": lambda shop, ship, child: shop.app.client.publish([("default", "news", b"")]),
+}
+
+
+@pytest.mark.parametrize("is_real", [False, True])
+@pytest.mark.parametrize("write", WRITES)
+def test_rehearsal_sends_no_raw_write(write, is_real):
+    shop, responses = Shop(), []
+    fail(shop, "collect", Declined, ALWAYS)
+    ship = shop.app.task(name="ship")(lambda: None)
+    later = shop.app.durable_task(name="later", delay=2 * HOUR)(lambda: None)
+
+    def body(shop):
+        child, is_paid = later.submit(), False
+        try:
+            with suppress(Declined), shop.locked():
+                shop.collect()
+            shop.mail()
+            is_paid = not is_real
+        finally:
+            if not is_paid:
+                responses.append(WRITES[write](shop, ship, child))
+
+    status = shop.run(body)
+    assert (status.state, status.error) == ("completed", None)
+    assert sum(response is not None for response in responses) == is_real
+
+
+@pytest.mark.parametrize(
+    ("is_cleanup", "log"), [(True, "lock collect collect unlock alert"), (False, "lock collect unlock alert alert")]
+)
+def test_attempt_never_ends_with_a_rehearsal_that_has_omitted_a_reaction(is_cleanup, log):
+    shop = Shop()
+    fail(shop, "collect", ConnectionError, 1)
+    alert = shop.app.task(name="alert")(lambda: shop.log.append("alert"))
+
+    def body(shop):
+        try:
+            with_block(shop)
+        except ConnectionError:
+            if not is_cleanup:
+                shop.app.client.submit_spec(alert.spec())
+            raise
+        finally:
+            if is_cleanup:
+                shop.app.client.submit_spec(alert.spec())
+
+    shop.run(body, retry=Retry(max_attempts=2))
+    assert " ".join(shop.log) == log
+
+
 def test_final_error_names_the_remedies():
     shop = Shop()
     fail(shop, "collect", ConnectionError, 1)
@@ -502,6 +558,39 @@ def test_recovery_in_the_last_attempt_is_progress(body):
     fail(shop, "mail", OSError, 2)
     assert shop.run(body, retry=Retry(max_attempts=3)).state == "completed"
     assert (shop.failures["mail"], shop.log.count("unlock")) == ([], 1)
+
+
+@pytest.mark.parametrize("interruption", ["snooze", "crash"])
+@pytest.mark.parametrize(("mail_failures", "state", "mails"), [(2, "completed", 3), (ALWAYS, "dead", 3)])
+def test_recovery_in_the_last_attempt_survives_an_interruption(interruption, mail_failures, state, mails):
+    async def body(shop):
+        try:
+            await shop.acollect()
+        except ConnectionError:
+            if shop.log.count("collect") < 3:
+                raise
+            await shop.aunlock()
+            if "interrupted" not in shop.log:
+                shop.log.append("interrupted")
+                if interruption == "snooze":
+                    raise Snooze(1) from None
+                await asyncio.sleep(HOUR)
+        shop.log.append("mail")
+        shop.check("mail")
+
+    shop = Shop()
+    fail(shop, "collect", ConnectionError, ALWAYS)
+    fail(shop, "mail", OSError, mail_failures)
+    with memory_broker() as broker:
+        task = shop.declare(body, retry=Retry(max_attempts=3))
+        worker = broker.run(shop.app)
+        handle = task.submit()
+        broker.advance(60)
+        if interruption == "crash":
+            worker.kill()
+            broker.worker(shop.app)
+        broker.run_until_done()
+        assert (handle.status().state, shop.log.count("mail"), shop.log.count("unlock")) == (state, mails, 1)
 
 
 @pytest.mark.parametrize("body", [with_block, translated_outside, exit_stack, gather, task_group, trio_nursery])

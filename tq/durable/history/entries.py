@@ -140,6 +140,8 @@ class History:
         # The third is to allow the call to run. These are the permissions that are not used yet, by their own row
         # number.
         self.run_permissions: dict[int, StepRecord] = {}
+        # The call of the last row, if that has not counted as progress. Counting it adds a row, so it counts only once.
+        self.withheld_key: bytes | None = None
         # The row numbers of the notes about undecodable values and errors that have paused the task, by their key.
         self.unreadable_notes: dict[bytes, int] = {}
         # The `undo_key` of each compensation that a step has registered, oldest first, by the step's key.
@@ -180,6 +182,7 @@ class History:
             self.has_old_readings = True
         if step.argument_defaults:
             self.argument_defaults |= step.argument_defaults
+        self.withheld_key = step.key if step.is_withheld else None
         match step.kind:
             case Kind.START:
                 self.is_checked = True

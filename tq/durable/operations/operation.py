@@ -247,8 +247,8 @@ class DurableOperation(Call):
         # A failed step may be cleanup that the ending must not interrupt, so the enclosing blocks wait for its retry.
         if self.awaits_ending and (blocks.probe or not (handled and self._errors.is_from_pending_step(handled))):
             return False
-        if handled is not None and self.key in log.withheld_progress:  # Each call of the function has its own errors.
-            log.withheld_progress[self.key] = handled, is_main
+        if handled is not None and (self.key in log.withheld_progress or self.key == log.history.withheld_key):
+            log.withheld_progress[self.key] = handled, is_main  # Each call of the function has its own errors.
         log.release_progress(handled)
         if (yield from self._rehearse(lambda: blocks.review(self, self._branch, handled))) is Action.RUN:
             if handled is not None and is_last_attempt(self.context):
@@ -630,6 +630,7 @@ class DurableOperation(Call):
             if continues:
                 with self.step_log.writer.lock:
                     self.step_log.withheld_progress[self.key] = self._last_handler
+                extras["is_withheld"] = True  # This run may end before the function has recovered.
             # Cleanup that succeeds must not give its error new attempts. Cleanup that fails needs them.
             continues = record is self._failure and self.key not in self.step_log.history.attempts[-1].retried
         self.step_log.append_record(record, undo, continues, self._extras() | extras)

@@ -112,6 +112,7 @@ class Findings:
         rehearse_alongside: Rehearses without stopping the function, and returns whether a trial has ended in a failure.
         cleanup_names: The cleanup calls that each probe has found, by its targets.
         cleanup_keys: The keys of all those calls.
+        cleanup_writes: The highest number of client writes that a first probe has omitted.
         varies: Whether the calls of a second probe have differed from those, by its targets.
         undecided: The situations that the next trial decides.
         final: The situations whose errors are final.
@@ -129,6 +130,7 @@ class Findings:
     probe: Probe | None = None
     cleanup_names: dict[Failure, Counter[str]] = attrs.Factory(dict)
     cleanup_keys: set[bytes] = attrs.Factory(set)
+    cleanup_writes: int = 0
     varies: dict[Failure, bool] = attrs.Factory(dict)
     undecided: set[Situation] = attrs.Factory(set)
     final: set[Situation] = attrs.Factory(set)
@@ -177,6 +179,7 @@ class Blocks:
         self.probe = findings.probe if step_log.is_rehearsal else None
         self.has_struck = False  # Whether this probe has raised `Stopped`.
         self.has_passed_over = False
+        self.omitted_writes = 0
         self._log = step_log
         # These are keyed by an exception's identity. Storing the exception too keeps its `id` from being reused.
         self._settled = {id(outer_error): outer_error}  # A call has started while they were being handled.
@@ -364,6 +367,7 @@ class Blocks:
             # The call follows ordinary work, so it only equals a cleanup call.
             self._passed_keys.discard(probe.distant_call[0])
         findings.cleanup_keys |= self._passed_keys
+        findings.cleanup_writes = max(findings.cleanup_writes, self.omitted_writes)
         reached = {failure for _error, failure in self._identified.values()}
         targets = probe.targets & reached if probe.may_miss else probe.targets
         findings.cleanup_names |= {target: self._passed[target] for target in targets}
@@ -373,6 +377,8 @@ class Blocks:
     def has_left_function(self, error: BaseException | None) -> bool:
         """Return whether this trial has ended with an error that passing over the cleanup cannot have caused."""
         if self._has_conclusion or not self.has_passed_over or error is None or not is_failure(error):
+            return False
+        if self.omitted_writes > self.findings.cleanup_writes:  # An `except` block's write would never be sent.
             return False
         if not self._has_invented_result:
             return True
