@@ -1,9 +1,11 @@
 """A run from an earlier definition of its schedule, which the connected workers cannot run."""
 
+from contextlib import nullcontext
 from datetime import UTC, datetime
 
 import pytest
 
+from tests.unit.cli.fake import run
 from tq import App, CronSpec, TaskFailed, current, sleep
 from tq.testing import memory_broker
 
@@ -62,6 +64,17 @@ def test_stranded_run_can_be_retried_with_its_release(broker):
     broker.client.retry(id)
     broker.advance(5)
     assert old_runs == [datetime(2030, 1, 1, 0, 1, tzinfo=UTC).timestamp()]
+
+
+@pytest.mark.parametrize("earlier", [{"name": "refresh"}, {"has_limit": True}], ids=str)
+def test_stranded_run_fails_doctor_until_it_is_deleted(broker, earlier):
+    id = leave_run(broker, build([], **earlier))
+    broker.worker(build([]))
+    broker.advance(180)
+    result = run(nullcontext(broker.client), "doctor")
+    assert (result.exit_code, "stranded" in result.stdout) == (1, True)
+    broker.client.purge(id)
+    assert run(nullcontext(broker.client), "doctor").exit_code == 0
 
 
 def test_queued_run_that_is_stranded_too_ends_next(broker):

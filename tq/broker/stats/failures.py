@@ -119,7 +119,7 @@ def _failure_row(group: FailureGroup, current_bucket: int, request: m.Failures) 
 
 
 def _count_latest_runs(txn: ReadTxn, groups: Iterable[FailureGroup]) -> Iterator[None]:
-    """Set each group's ``latest_runs``, and yield after each schedule."""
+    """Add to each group's ``latest_runs``, which already has its stranded runs. Yield after each schedule."""
     newest: dict[str, tuple[Failure, FailureGroup]] = {}
     for group in groups:
         for failure in group.members:
@@ -127,7 +127,7 @@ def _count_latest_runs(txn: ReadTxn, groups: Iterable[FailureGroup]) -> Iterator
                 newest[failure.schedule] = failure, group
     for name, (failure, group) in newest.items():
         schedule = crons.find(txn, name)
-        if not failure.is_rolled_back:
+        if not (failure.is_rolled_back or failure.is_stranded):
             group.latest_runs += schedule is not None and schedule.is_active and _is_latest(txn, schedule, failure)
         yield
 

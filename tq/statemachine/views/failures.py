@@ -96,8 +96,8 @@ class FailureGroup:
     and ``other_message`` is one of their messages. ``held_keys`` counts the tasks that a retry would make a second
     holder of their unique key. ``handled`` and ``handled_steps`` are the parts of ``dead`` and ``steps`` that need no
     operator. ``compensations`` counts the dead tasks that are compensations or have left a cleanup block unfinished,
-    and ``latest_runs`` those that are the most recently finished runs of their schedules. ``rolled_back`` counts the
-    rollbacks, which are part of ``handled``.
+    and ``latest_runs`` those that are stranded, or are the most recently finished runs of their schedules.
+    ``rolled_back`` counts the rollbacks, which are part of ``handled``.
     """
 
     queue: str
@@ -137,6 +137,7 @@ class FailureGroup:
             self.handled += failure.is_handled
             self.rolled_back += failure.is_rolled_back
             self.compensations += failure.is_failed_cleanup
+            self.latest_runs += failure.is_stranded
             if failure.is_overtaken and not failure.is_compensated:
                 self.overtaken += 1
             elif failure.unique_hash and not failure.is_compensated:
@@ -189,6 +190,7 @@ class Failure:
     is_key_held: bool = False
     is_overtaken: bool | None = None  # None unless the task is dead and can be overtaken, or has awaited such a task.
     is_failed_cleanup: bool = False
+    is_stranded: bool = False
     schedule: str = ""  # The name of the schedule that has submitted a dead task.
     ended_ms: int = 0
 
@@ -342,6 +344,7 @@ def _read_failure(
         is_key_held=bool(unique_hash) and is_key_held(txn, unique_hash),
         is_overtaken=is_overtaken,
         is_failed_cleanup=STEP_HEADER in headers or (is_dead and steps.record_count > 0 and has_open_blocks(txn, task)),
+        is_stranded=task.reason == Reason.STRANDED,
         schedule=headers.get(CRON_HEADER, ""),
         ended_ms=task.ended_ms if is_dead else 0,
     )
