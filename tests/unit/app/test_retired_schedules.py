@@ -117,7 +117,8 @@ def test_rollback_resumes_without_catching_up_and_keeps_the_pause(cluster, deplo
 RIVALS = {
     "same times": ({"tasks": ["charge", "mail"]}, 1, 3),
     "same task": ({"expression": "30 * * * *"}, 0, 4),
-    "nothing in common": ({"tasks": ["warm", "mail"], "expression": "30 * * * *"}, 4, 0),
+    "other task and times": ({"tasks": ["charge", "mail"], "expression": "30 * * * *"}, 0, 4),
+    "has not run": ({"tasks": ["charge", "mail"], "expression": "@yearly"}, 4, 0),
 }
 
 
@@ -156,6 +157,13 @@ def test_rename_that_runs_twice_fails_replay_and_doctor(cluster, monkeypatch, na
     cluster.start(name, **code)
     assert cluster.list_findings("double runs") == ["wrong"] * runs_twice
     assert len(cluster.runs_in(1)) == (2 if runs_twice or code["app_name"] == "blog" else 1)
+
+
+def test_replay_accepts_the_successor_of_a_schedule_that_has_ended(cluster, monkeypatch):
+    cluster.start("old", app_name="shop", end=datetime(2030, 1, 1, 1, 1, tzinfo=UTC), for_s=HOUR)
+    monkeypatch.setitem(sys.modules, "next_release", module := ModuleType("next_release"))
+    module.app = cluster.build("new", app_name="shop")
+    assert run(nullcontext(cluster.broker.client), "replay", "next_release").exit_code == 0
 
 
 @pytest.mark.parametrize("ending", ["stop", "kill"])
