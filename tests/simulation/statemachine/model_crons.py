@@ -169,10 +169,14 @@ class Crons:
         if task.state not in (State.PENDING, State.SCHEDULED) or has_work or not is_blocking:
             return False
         has_moved = (spec.type, spec.queue) != (due.type, due.queue)
+        sessions = self.model.sessions.items()
+        serving = [id for id, each in sessions if spec.type in each.types and spec.queue in each.queues]
         if task.snooze_error == (task.fence, ARGUMENT_ERROR):
+            was_handed_over = "paused" in [what for _fence, _attempt, what in task.history if what != "stale"][-2:]
+            if any(map(self.model.fallbacks.is_fallback, serving)) and not was_handed_over:
+                return False
             return has_moved or (spec.payload, spec.content_type) != (due.payload, due.content_type)
-        sessions = self.model.sessions.values()
-        return has_moved and not any(spec.type in each.types and spec.queue in each.queues for each in sessions)
+        return has_moved and not serving
 
     def run(self, command: c.CronRun) -> Any:
         def do(cron: dict[str, Any]) -> TqError | None:

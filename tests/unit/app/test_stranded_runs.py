@@ -77,6 +77,18 @@ def test_stranded_run_fails_doctor_until_it_is_deleted(broker, earlier):
     assert run(nullcontext(broker.client), "doctor").exit_code == 0
 
 
+@pytest.mark.parametrize("delay_s", [0, 8], ids=["before the rejection", "after the rejection"])
+@pytest.mark.parametrize(("has_limit", "state"), [(True, "completed"), (False, "dead")])
+def test_fallback_worker_tries_a_rejected_run_first(broker, delay_s, has_limit, state):
+    id = leave_run(broker, build([], has_limit=True))
+    broker.advance(45)
+    broker.worker(build([]))
+    broker.advance(delay_s)
+    broker.worker(build([], has_limit=has_limit), fallback=True)
+    broker.advance(180)
+    assert broker.client.get(id).state == state
+
+
 def test_queued_run_that_is_stranded_too_ends_next(broker):
     runs = []
     leave_run(broker, build(runs, "queue", name="refresh"))

@@ -8,10 +8,13 @@ Rejected alternatives: cancelling the run hides that its work was not done, and 
 after a rollback.
 """
 
+from itertools import islice
+
 from tq.model.enums import RUN_HEADER, Reason, State
 from tq.model.explain_facts import is_argument_error
 from tq.model.task_spec import Spec
 from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.attempts import history
 from tq.statemachine.durable import step_log
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import must_load, read_spec, to_final
@@ -38,5 +41,13 @@ def _is_stranded(ctx: ApplyContext, run: Task, spec: Spec, due: Spec) -> bool:
     queue = ctx.queues.name_of(run.queue)
     has_moved = (spec.type, queue) != (due.type, due.queue)
     if run.named is not None and is_argument_error(run.named.snooze_error_in(run.fence)):
-        return has_moved or (spec.payload, spec.content_type) != (due.payload, due.content_type)
+        has_changed = has_moved or (spec.payload, spec.content_type) != (due.payload, due.content_type)
+        # A fallback worker that has connected since the rejection receives the run after the next one.
+        return has_changed and (not ctx.fallbacks.list_serving(queue, spec.type) or _was_handed_over(ctx, run))
     return has_moved and not any(spec.type in each.types and queue in each.queues for each in ctx.sessions.values())
+
+
+def _was_handed_over(ctx: ApplyContext, run: Task) -> bool:
+    """Return whether the run's latest rejection has followed a handover (``durable/handover.py``)."""
+    kinds = (row[history.ROW_KIND] for row, _size in history.read_rows_lazily(ctx.txn, run, is_reversed=True))
+    return history.PAUSED in islice((kind for kind in kinds if kind != history.STALE), 2)
