@@ -164,7 +164,7 @@ class Crons:
         """Return whether a run of an earlier definition blocks the due one, although no worker can run it."""
         spec, due, overlap = task.spec, self.model.manifests.fill(parse(cron["plan"]["task"])), cron["plan"]["overlap"]
         holds_key = spec.unique and due.unique and spec.unique[0] == due.unique[0] and spec.unique_ms is None
-        has_work = task.step_log or task.checkpoint or task.handovers or task.first_spec or task.unwinding
+        has_work = task.has_steps or task.checkpoint or task.handovers or task.first_spec or task.unwinding
         is_blocking = overlap in ("skip", "queue") or (overlap == "allow" and holds_key)
         if task.state not in (State.PENDING, State.SCHEDULED) or has_work or not is_blocking:
             return False

@@ -195,7 +195,7 @@ class Relay:
         self._shares_polling = self._database.vendor != "sqlite" and self._poll_interval_s < MEASURE_INTERVAL_MS / 1000
         self._polling: PollingLease | None = None  # Created when the cluster has been identified.
         self._reading: OutboxReading | None = None
-        self._next_reading_ms = 0
+        self._measured_ms = self._next_reading_ms = 0
         self._next_check_in_ms = 0
         self._has_check_in_failed = False
         self._writer_grace_ms = 0
@@ -451,7 +451,7 @@ class Relay:
                 backlog = measure_backlog(self._database)
                 reading = OutboxReading(backlog.count, backlog.oldest_s, backlog.rejected)
         finally:
-            self._reading, now_ms = reading, self._clock.monotonic_ms()
+            self._reading, self._measured_ms, now_ms = reading, started_ms, self._clock.monotonic_ms()
             pause_ms = 0 if reading is None else round((now_ms - started_ms) / MEASURE_TIME_FRACTION)
             self._next_reading_ms = now_ms + min(max(MEASURE_INTERVAL_MS, pause_ms), MEASURE_INTERVAL_MS_MAX)
             self._next_check_in_ms = 0  # Report the measurement immediately.
@@ -496,7 +496,8 @@ class Relay:
     def _report(self) -> None:
         if (reading := self._reading) is None:
             return
-        fields = escape_unprintable(self._database.label), reading.waiting, round(reading.oldest_s * 1000)
+        oldest_ms = round(reading.oldest_s * 1000) + self._clock.monotonic_ms() - self._measured_ms
+        fields = escape_unprintable(self._database.label), reading.waiting, oldest_ms if reading.waiting else 0
         is_foreign = reading.waiting > 0 and self._destinations.is_displaced
         with suppress(Unsupported, PermissionDenied):  # The brokers are older than 0.16.0, or the key may not submit.
             _report(self._client, *fields, reading.rejected, is_foreign=is_foreign, timeout=REPORT_TIMEOUT_S)

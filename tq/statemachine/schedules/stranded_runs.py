@@ -25,7 +25,7 @@ def end_stranded(ctx: ApplyContext, name: str, due: Spec, ids: list[bytes], *, o
     stranded = []
     for id in ids:
         run = must_load(ctx, id)
-        if run.state not in (State.PENDING, State.SCHEDULED) or run.is_unwinding or step_log.has_work(ctx.txn, run):
+        if run.state not in (State.PENDING, State.SCHEDULED) or step_log.has_work(ctx.txn, run):
             continue
         spec = read_spec(ctx, id)
         held_key = spec.unique[0] if spec.unique is not None and spec.unique_ms is None else None
