@@ -117,7 +117,7 @@ def test_documents_get_their_options_and_survive_a_renamed_quota(sandbox, monkey
             WAIT_S,
         )
         assert {body["state"] for body in bodies("/callbacks")} == {"published"}
-        assert {tuple(body) for body in bodies("/api/v1/tasks")} == {("type", "payload")}
+        assert {tuple(body) for body in bodies("/api/v1/tasks")} == {("type", "payload", "owner")}
         assert client.limits("documents.daily")[0].source == "retired"
         (plan,) = client.limits("documents.plan", key="acme")
         assert plan.keys[0].used == len(ids) or datetime.now(UTC).date() != started_on  # Midnight resets the quota.

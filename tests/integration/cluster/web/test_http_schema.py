@@ -46,6 +46,13 @@ def constrain_limits(task: Any) -> None:
         task.pop("rate", None)
 
 
+def constrain_start(task: Any) -> None:
+    """Keep a task's time limits from ending before it is due, which a schema cannot express."""
+    if isinstance(task, dict) and (task.get("deadline") or task.get("expires_in")):
+        for name in ("delay", "not_before", "debounce"):
+            task.pop(name, None)
+
+
 def constrain_fences(body: dict[str, Any]) -> None:
     """Keep fencing tokens within a signed 64-bit integer. They are strings, for which a schema has no maximum."""
     for lease in body.get("results") or body.get("tasks") or [body]:
@@ -122,6 +129,7 @@ def test_operation_conforms_to_the_openapi_document(
             if isinstance(document, dict) and mode is GenerationMode.POSITIVE:
                 document.pop(CONSTRAINED_FIELDS.get(name), None)
                 constrain_limits(document.get("start") or document)
+                constrain_start(document.get("start") or document)
                 if name in LEASE_OPERATIONS:
                     constrain_fences(document)
                 document.pop("wait", None)  # No task finishes, so waiting would only slow the test.
