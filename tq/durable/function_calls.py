@@ -321,11 +321,14 @@ def _end_unwinding(log: StepLog, ending: _Ending, *, is_from_cleanup: bool) -> N
     is_error = ending.error is not None and any(map(is_failure, parts_of(ending.error)))
     was_called = log.context.codec is not None
     is_stopped = log.is_stopping or log.context.cancelled or log.writer.failure is not None
-    if is_stopped or log.is_rehearsal or log.sequencer.is_verifying_code or not was_called:
+    if is_stopped or log.sequencer.is_verifying_code or not was_called:
         return
     if is_error and (is_from_cleanup or log.unwinding.has_failed):
+        # A nursery raises the cancellation together with another branch's error. A trial must see only the error too.
         if isinstance(ending.error, BaseExceptionGroup):
             ending.error = ending.error.subgroup((Exception, SystemExit))
+        return
+    if log.is_rehearsal:
         return
     if ending.error is not None and _withdraw_earlier_errors(log, ending.error):
         return
