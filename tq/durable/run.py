@@ -15,7 +15,6 @@ from tq.durable.context import DurableContext, has_used_attempts
 from tq.durable.function_calls import acall_function, call_function
 from tq.durable.replay.branches import enter_function
 from tq.durable.replay.cancellations import track_timeouts, track_trio_timeouts
-from tq.durable.replay.lost_cleanups import has_aborted_cleanup
 from tq.durable.replay.shields import is_in_cancelled_scope, shield
 from tq.durable.replay.step_errors import RERUN_ADVICE, ErrorPause
 from tq.durable.replay.step_log import StepLog
@@ -99,7 +98,7 @@ def fail_run(
         failure = apply_decision(context, error, _account_for_waits(failure, error, step_log))
         if _is_last(context, failure):
             _record_failed_tasks(error, step_log)
-            step_log.errors.has_aborted_cleanup = context.has_tags and has_aborted_cleanup(error)
+            step_log.errors.has_aborted_cleanup = context.has_tags and step_log.errors.has_lost_cleanup(error)
         body = failure.encode()
     return original, AttemptOutcome(kind, body)
 

@@ -1,5 +1,6 @@
 """The errors and cancellations that steps and waits have raised during one call of a task function."""
 
+import sys
 from collections import defaultdict
 from collections.abc import Hashable, Iterator
 from itertools import compress
@@ -20,6 +21,7 @@ from tq.durable.replay.branches import (
     waiting_asyncio_tasks,
     was_reraised_elsewhere,
 )
+from tq.durable.replay.lost_cleanups import has_aborted_cleanup
 from tq.errors import WaitTimeout
 from tq.runtime.frames import current_frames
 from tq.util.error_chain import find_cause_ids
@@ -71,6 +73,7 @@ class StepErrors:
         self.promised: dict[bytes, BaseException] = {}
         self.cleanup_keys: set[bytes] = set()  # The steps that have failed while their branch was being cancelled.
         self.has_aborted_cleanup = False  # Whether the task's last error has ended a cleanup (`lost_cleanups.py`).
+        self._has_cancelled_cleanup = False  # Whether a cancellation that is no longer pending has ended one.
         # The errors that every later run will raise too, as `id(error) -> (error, operation name)`.
         self._final: dict[int, tuple[BaseException, str]] = {}
         # The function receives a decoded copy of a step's error. This is `id(copy) -> (copy, original)`.
@@ -123,10 +126,17 @@ class StepErrors:
         The branch is about to start another step, which may depend on those errors. Later attempts therefore raise the
         same errors again (``add_final``) instead of retrying the failed steps.
         """
-        seen = self.pending.seen_by(branch)
+        seen, handled = self.pending.seen_by(branch), sys.exception()
+        # A cancellation that is still passing has left its block, unlike that of a timeout inside the block.
+        self._has_cancelled_cleanup |= any(each.error is handled and _has_cancelled_cleanup(each) for each in seen)
         self._mark_handled(set(seen).difference(*self.readings.values()))
         self.keep_readings()  # Any branch may have passed its time to this one.
         return seen
+
+    def has_lost_cleanup(self, error: BaseException) -> bool:
+        """Return whether the task's last error, or a cancellation that a task group has hidden, has ended a cleanup."""
+        is_cancelled = self._has_cancelled_cleanup or any(map(_has_cancelled_cleanup, list(self.pending)))
+        return is_cancelled or has_aborted_cleanup(error)
 
     def _mark_handled(self, errors: set[PendingError]) -> None:
         for pending in sorted(errors, key=lambda error: error.sequence):
@@ -227,6 +237,10 @@ class StepErrors:
                 _error, operation_name = self._final[id(candidate)]
                 return operation_name
         return None
+
+
+def _has_cancelled_cleanup(pending: PendingError) -> bool:
+    return pending.is_cancelled and has_aborted_cleanup(pending.error)
 
 
 def is_failure(error: BaseException | None) -> bool:
