@@ -1,6 +1,7 @@
 """The cleanup of a branch that a task group or nursery cancels is retried, or else counts as failed."""
 
 import asyncio
+from contextlib import nullcontext
 
 import anyio
 import pytest
@@ -56,6 +57,34 @@ async def decline() -> None:
     raise Fatal("declined")
 
 
+async def run_until_declined(runtime, branch, shop):
+    if runtime == "trio":
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(decline)
+            nursery.start_soon(branch, shop)
+    else:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(decline())
+            group.create_task(branch(shop))
+
+
+@pytest.mark.parametrize("runtime", ["asyncio", "trio"])
+@pytest.mark.parametrize("is_enclosed", [False, True])
+def test_cleanup_is_retried_after_a_cancellation_outside_steps(runtime, is_enclosed):
+    async def branch(shop):
+        async with shop.alocked("2"):
+            await anyio.sleep(20)
+
+    async def body(shop):
+        async with shop.alocked("1") if is_enclosed else nullcontext():
+            await run_until_declined(runtime, branch, shop)
+
+    shop = Shop(runtime)
+    fail(shop, "unlock2", ConnectionError, 2)
+    assert shop.run(body).state == "dead"
+    assert [name for name in shop.log if "unlock" in name] == ["unlock2"] * 3 + ["unlock1"] * is_enclosed
+
+
 async def in_cleanup(shop):
     try:
         await shop.alock()
@@ -89,14 +118,7 @@ async def after_own_timeout(shop):
 )
 def test_cleanup_that_another_branch_interrupts_has_failed(broker, runtime, branch, status):
     async def body(shop):
-        if runtime == "trio":
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(decline)
-                nursery.start_soon(branch, shop)
-        else:
-            async with asyncio.TaskGroup() as group:
-                group.create_task(decline())
-                group.create_task(branch(shop))
+        await run_until_declined(runtime, branch, shop)
 
     handle = start(broker, Shop(runtime), body, owner="acme")
     assert (handle.status().state, handle.explain().facts["cleanup"]) == ("dead", status)

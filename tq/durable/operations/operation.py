@@ -787,7 +787,7 @@ class DurableOperation(Call):
             self._errors.add_pending(self.key, self.name, error, self._branch, *details)
             handled = self._handled_error or self.inherited_error
             if log.is_durable and self.is_step and handled and is_cancellation(handled) and is_failure(error):
-                self._errors.cleanup_keys.add(self.key)
+                self._errors.note_failed_cleanup(self.key)
 
     def record_result(self, value: Any, *, bytes_max: int | None = None, **extras: Any) -> Any:
         """Record a result, and return it as deserialized, so that the first run sees the same value as a replay.

@@ -71,7 +71,7 @@ class StepErrors:
         self.rejected_results: dict[bytes, str] = {}
         # The errors for which `will_retry` has returned True, by the call's key (`tq/durable/retries.py`).
         self.promised: dict[bytes, BaseException] = {}
-        self.cleanup_keys: set[bytes] = set()  # The steps that have failed while their branch was being cancelled.
+        self._cleanup_keys: set[bytes] = set()  # The steps that have failed while their branch was being cancelled.
         self.has_aborted_cleanup = False  # Whether the task's last error has ended a cleanup (`lost_cleanups.py`).
         self._has_cancelled_cleanup = False  # Whether a cancellation that is no longer pending has ended one.
         # The errors that every later run will raise too, as `id(error) -> (error, operation name)`.
@@ -133,6 +133,15 @@ class StepErrors:
         self.keep_readings()  # Any branch may have passed its time to this one.
         return seen
 
+    def note_failed_cleanup(self, key: bytes) -> None:
+        """Note that a step has failed while its branch was being cancelled, so that no other ``Fatal`` ends its retry.
+
+        That error is still pending if the cancellation has reached the branch outside a step or wait.
+        """
+        self._cleanup_keys.add(key)
+        others = [each for each in self.pending if each.key not in self._cleanup_keys]
+        self._mark_handled({each for each in others if isinstance(deciding(each.error), Fatal)})
+
     def has_lost_cleanup(self, error: BaseException) -> bool:
         """Return whether the task's last error, or a cancellation that a task group has hidden, has ended a cleanup."""
         is_cancelled = self._has_cancelled_cleanup or any(map(_has_cancelled_cleanup, list(self.pending)))
@@ -174,7 +183,7 @@ class StepErrors:
         the error that has caused the cancellation, as they would in ``finally``, and the retry raises that one again.
         """
         if id(error) not in self._originals:
-            return self._without_cancelling_error(error) if self.cleanup_keys else error
+            return self._without_cancelling_error(error) if self._cleanup_keys else error
         original = self._originals[id(error)][1].with_traceback(error.__traceback__)
         if hasattr(error, "__notes__"):
             vars(original)["__notes__"] = error.__notes__
@@ -182,7 +191,7 @@ class StepErrors:
 
     def _without_cancelling_error(self, error: BaseException) -> BaseException:
         keys = {id(part): pending.key for pending in list(self.pending) for part in parts_of(pending.error)}
-        has_cleanup = any(keys.get(id(part)) in self.cleanup_keys for part in parts_of(error))
+        has_cleanup = any(keys.get(id(part)) in self._cleanup_keys for part in parts_of(error))
         if not (has_cleanup and isinstance(error, ExceptionGroup)):
             return error
         unhandled, replaced = error.split(lambda part: id(part) in keys)
