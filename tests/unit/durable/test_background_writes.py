@@ -1,6 +1,7 @@
 """A rehearsal omits the writes that it causes, but not those of an asyncio task that the function has left running."""
 
 import asyncio
+from contextvars import copy_context
 
 import pytest
 
@@ -70,3 +71,20 @@ def test_task_that_a_rehearsal_has_caused_writes_nothing(cancel):
                 tasks.append(asyncio.create_task(cancel(child)))
 
     assert run(body) == ["collect", "mail", "ship"]
+
+
+def test_context_that_was_copied_on_first_use_keeps_writing():
+    shop, contexts = Shop(), []
+    fail(shop, "collect", Declined, 1)
+    ship = shop.app.task(name="ship", delay=60)(lambda: shop.log.append("ship"))
+
+    def order(shop):
+        child = ship.submit()
+        contexts.append(copy_context())
+        try:
+            shop.collect()
+        except Declined:
+            shop.mail()
+        contexts[0].run(child.cancel)  # A thread that inherits its creator's context calls it in the same way.
+
+    assert (shop.run(order).state, shop.log) == ("completed", ["collect", "mail"])
