@@ -39,7 +39,7 @@ class Submitter:
         self._number = 0
         self._recent: list[work.Work] = []
         self._step = 0
-        customer = Customer(client, recorder.by, rng)
+        customer = Customer(client, recorder.by, rng, is_mixed=is_mixed)
         self._writes = {
             self.submit: 20,
             self.submit_batch: 20,

@@ -17,11 +17,12 @@ RECENT = 20
 
 
 class Customer:
-    def __init__(self, client: Client, by: str, rng: random.Random) -> None:
+    def __init__(self, client: Client, by: str, rng: random.Random, *, is_mixed: bool) -> None:
         self._client = client
         self._by = by
         self._rng = rng
         self._answers = Answers(orders.LEDGER, by)
+        self._is_mixed = is_mixed
         self._placed = 0
         self._is_full = False
         self._has_hook = False
@@ -35,7 +36,7 @@ class Customer:
         order, id = f"{self._by}/{self._placed}", str(uuid.UUID(bytes=work.new_id(self._rng)))
         plan = self._rng.choices(PLANS, (7, 1, 1, 1))[0]
         promise = orders.delivered.handle(key=order).id
-        orders.LEDGER.write("ordered", order=order, id=id, plan=plan, promise=promise)
+        orders.LEDGER.write("ordered", order=order, id=id, plan=plan, promise=promise, is_mixed=self._is_mixed)
         if self._rng.random() < 0.2:
             self._answers.give(self._client, promise, lambda text: orders.delivered.complete(order, text))
         retry = orders.RETRY if plan != FRAIL else Retry(max_attempts=1)

@@ -78,7 +78,8 @@ def check(lines: Iterable[Mapping[str, Any]], ends: Mapping[str, End]) -> Iterat
         yield from _ended(order, ordered["plan"], end, events)
         yield from _paid(order, end, order_lines)
         yield from _again(order, order_lines)
-        yield from _locked(order, order_lines)
+        if not (ordered.get("is_mixed") and "cancelling" in events):  # Only log format 15 unwinds a cancelled task.
+            yield from _locked(order, order_lines)
         if end.result is not None:
             yield from answers.check(order, ordered["promise"], *end.result[2:])
 
