@@ -9,10 +9,16 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from crc32c import crc32c
 
 from tests.integration.cluster.processes import Broker, Sandbox, eventually, start_all, tq
 from tests.support import corruption
 from tq import Client
+from tq.broker.core.address_book import recover_members
+from tq.config import PeerEntry
+from tq.raft.log import voter_lists
+from tq.raft.log.voter_lists import MemberRecord, MembershipList
+from tq.system import RealDisk
 
 SETTINGS = {"limits": {"disk_free_min_bytes": 0}, "cluster": {"profile": "fast"}}
 PAYLOAD = b"pay 1000"
@@ -140,6 +146,19 @@ def test_quarantined_node_is_repaired_after_its_data_directory_was_moved(sandbox
         damaged.data.rename(sandbox.folder / "moved")
         client.add_node(damaged.name)
         eventually("the node has rejoined", lambda: client.cluster_status()["may_lose"] == 1, damaged)
+
+
+def test_members_of_a_corrupt_node_come_from_what_is_intact(tmp_path):
+    disk = RealDisk(str(tmp_path))
+    assert recover_members(disk) == []
+    (tmp_path / "raft").mkdir()
+    records = {"n1": MemberRecord(bytes(16), 0), "n4": MemberRecord(bytes(16), 7, addresses=("n4:1", "n4:2"))}
+    body = voter_lists.pack(MembershipList(7, ("n1", "n4"), records))
+    (tmp_path / voter_lists.PATH).write_bytes(crc32c(body).to_bytes(4, "little") + body)
+    (tmp_path / "raft" / f"{1:020}.seg").write_bytes(b"garbage")
+    assert recover_members(disk) == [PeerEntry("n4", "n4:1", "n4:2")]
+    (tmp_path / voter_lists.PATH).write_bytes(b"garbage")
+    assert recover_members(disk) == []
 
 
 FAULTS: dict[str, Callable[[Path], object]] = {
