@@ -65,8 +65,8 @@ async def gather_returns_the_error(shop):
 def translated_outside(shop):
     try:
         with_block(shop)
-    except ConnectionError, ExceptionGroup:
-        raise OSError("the provider is down") from None
+    except (ConnectionError, ExceptionGroup) as error:
+        raise OSError("the provider is down") from error
 
 
 def unrelated_handler(shop):
@@ -203,6 +203,17 @@ def handler_uses_the_result(shop):
         result.clear()
 
 
+def handler_checks_the_result(shop):
+    try:
+        try:
+            shop.collect()
+        finally:
+            result = shop.unlock()
+    except Declined:
+        if not result:
+            raise OSError("still locked") from None
+
+
 def handled(shop):
     with suppress(Declined), shop.locked():
         shop.collect()
@@ -279,6 +290,7 @@ async def handled_in_branch(shop):
         (handled, "completed", "lock collect unlock mail"),
         (cleanup_checks_its_result, "completed", "collect unlock"),
         (handler_uses_the_result, "completed", "collect unlock"),
+        (handler_checks_the_result, "completed", "collect unlock"),
         (unrelated_handler, "completed", "lock collect unlock mail"),
         (handled_inside, "completed", "lock collect mail unlock"),
         (reraised, "dead", "lock collect mail unlock"),

@@ -39,8 +39,7 @@ from tq.durable.replay.matching import Call
 from tq.durable.replay.sequencer import PATIENCE_MS
 from tq.durable.replay.step_errors import StepErrors, is_failure
 from tq.model.step_record import READING_NAME
-from tq.runtime.raise_sites import replaces_context
-from tq.util.error_chain import find_cause_ids, find_causes
+from tq.util.error_chain import find_cause_ids
 from tq.util.event_loop import current_loop_task
 from tq.verdicts import Stopped, parts_of
 
@@ -385,23 +384,12 @@ class Blocks:
         known = [each for each, _failure in self._identified.values()]
         known += [*self._genuine.values(), *[each.error for each in self._log.errors.pending]]
         known_ids = {id(part) for each in known for part in parts_of(each)}
-        return not any(known_ids.isdisjoint(_find_origin_ids(part)) for part in parts_of(error))
+        return not any(known_ids.isdisjoint(find_cause_ids(part, includes_contexts=False)) for part in parts_of(error))
 
     def end_trial(self) -> None:
         """Make the errors final after a trial whose failure does not count, unless it has asked for another one."""
         if not self._has_conclusion:
             self.findings.give_up()
-
-
-def _find_origin_ids(error: BaseException) -> set[int]:
-    """Return the IDs of an error and of those that it stands for, because of ``from`` or ``raise`` in ``except``."""
-    ids: set[int] = set()
-    to_visit = [error]
-    while to_visit:
-        causes = [cause for cause in find_causes(to_visit.pop(), includes_contexts=False) if id(cause) not in ids]
-        ids.update(map(id, causes))
-        to_visit += [cause.__context__ for cause in causes if cause.__context__ and replaces_context(cause)]
-    return ids
 
 
 def _stable_text(error: BaseException) -> str:
