@@ -18,6 +18,8 @@ from tests.integration.cluster.processes import Sandbox
 IN_CI = ("django-asgi-uvicorn-workers", "flask-gunicorn-preload")
 TASKS_AFTER_EDIT = 8
 """Enough for a forgotten worker to get some."""
+ABOUT_CRASH = re.compile(r"crashes=|-\d+-[0-9a-f]{8}\b")
+"""Matches a crash count or a worker's ID. Whether a killed worker is reported depends on when its successor looks."""
 
 
 def start_site(sandbox: Sandbox, host: Host) -> Site:
@@ -108,7 +110,7 @@ def test_tasks_and_schedules_continue_after_sigterm_and_sigkill(sandbox, name):
     stop(site)
     log = site.host.log.read_text()
     warnings = {line for line in re.findall("^tq: .*", log, re.MULTILINE) if str(site.queue) not in line}
-    assert len([line for line in warnings if "crashes=" not in line]) == host.warnings
+    assert len([line for line in warnings if not ABOUT_CRASH.search(line)]) == host.warnings
     assert not re.search('File ".*/tq/(app|client|net|worker)/', log), "the log has a traceback from tq"
 
 
