@@ -71,7 +71,9 @@ def _main() -> None:
     for name, value in SMALL_LIMITS.items():
         assert getattr(limits, name) > value, name
         setattr(limits, name, value)
-    listener = socket.create_server(f"{os.getpid()}.probe", family=socket.AF_UNIX)  # type: ignore[arg-type]  # A path.
+    path = Path(f"{os.getpid()}.probe")
+    path.unlink(missing_ok=True)  # An earlier process can have had the same ID.
+    listener = socket.create_server(str(path), family=socket.AF_UNIX)  # type: ignore[arg-type]  # A path.
     threading.Thread(target=_serve, args=(listener,), daemon=True).start()
     del sys.argv[0]
     runpy.run_module(sys.argv[0], run_name="__main__")
