@@ -37,6 +37,10 @@ class Rig:
         broker.advance(2)
         return handle
 
+    def finish(self, broker):
+        """Let the first call return, because its loop's thread would otherwise outlive the test."""
+        broker.advance(HANG_S)
+
     def find_problem(self):
         return self.worker.core.attempts.overruns.find_problem()
 
@@ -96,6 +100,7 @@ def test_deadline_ends_a_task_that_waits_for_its_own_handler(options):
         handle = rig.start(broker, timeout=5, deadline=60, retry=Retry(max_attempts=2))
         with pytest.raises(TaskFailed):
             handle.result(timeout=60)
+        rig.finish(broker)
 
 
 @each_key
@@ -121,6 +126,7 @@ def test_keys_outlast_the_task_and_end_with_the_session(options):
         rig.worker.kill()
         broker.worker(rig.app)
         new.result(timeout=120)
+        rig.finish(broker)
 
 
 @pytest.mark.parametrize("options", [{}, {"unique": Unique("k", during="pending")}, {"rate_key": "k"}], ids=str)
@@ -128,6 +134,7 @@ def test_task_without_an_exclusive_key_is_retried_meanwhile(options):
     rig = Rig(lambda _slots: options)
     with memory_broker() as broker:
         rig.start(broker, timeout=5, retry=Retry(max_attempts=2)).result(timeout=30)
+        rig.finish(broker)
 
 
 @pytest.mark.parametrize(("overlap", "waits"), [("skip", True), ("queue", True), ("cancel", True), ("allow", False)])
