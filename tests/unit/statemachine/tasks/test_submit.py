@@ -198,8 +198,7 @@ def test_unique_key_is_held_for_its_scope(during: int, free_while_running: bool)
         d.complete(*grant)
         assert d.submit(2, unique=("k", during), delay_ms=10) == [[0, 1, id_of(2), None]]
     d.execute(c.Cancel([id_of(2)], 0))
-    failed = [] if free_while_running else [keys.failed_holder(keys.hash_key("k"), id_of(2))]
-    assert [key for key, _ in d.txn.scan(Table.KEYS, b"", None, 9)] == [*failed, keys.withdrawn(id_of(2))]
+    assert [key for key, _ in d.txn.scan(Table.KEYS, b"", None, 9)] == [keys.withdrawn(id_of(2))]
 
 
 def test_fast_path_updates_ready_index() -> None:
